@@ -23,6 +23,9 @@ from decoupled_diloco.recipes import AUTO_RECIPE, CLASSIC, LONG_INTERVAL, RECIPE
 
 OUTER_OPTIMIZERS: Final = BUILT_IN
 
+AUTOMATIC: Final = -1
+"""The ``snapshot_every`` that leaves the spacing to the leader."""
+
 LENGTHS: Final = ("total_tokens", "total_global_steps", "epochs")
 """The settings that give a run its length. At most one is above 0."""
 
@@ -283,10 +286,11 @@ class RunSettings:
         bounds=(1, inf),
     )
     snapshot_every: int = setting(
-        0,
-        "global steps between snapshots of the whole fleet; 0 takes them only on request",
+        AUTOMATIC,
+        "global steps between snapshots of the whole fleet; -1 chooses them, within 2 % of the "
+        "training time; 0 takes them only on request",
         Group.SAVING,
-        bounds=(0, inf),
+        bounds=(AUTOMATIC, inf),
     )
     branch_schedule: str = choice(
         "auto",
@@ -297,7 +301,11 @@ class RunSettings:
         of=("auto", "own", "parent"),
     )
     keep_snapshots: int = setting(
-        2, "number of complete snapshots to keep", Group.SAVING, bounds=(1, inf)
+        0,
+        "newest periodic snapshots to keep; 0 keeps a series that thins with age, within a quarter "
+        "of the free disk",
+        Group.SAVING,
+        bounds=(0, inf),
     )
     snapshot_timeout_s: float = setting(
         300.0,

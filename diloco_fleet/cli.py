@@ -28,7 +28,7 @@ _SECTIONS: Final[Mapping[str, Mapping[str, str]]] = {
         "relay": "Carry the payloads of one site's learners, until SIGTERM.",
     },
     "Operate a running fleet": {
-        "snapshot": "Take a consistent snapshot of a running fleet, or list a run's snapshots.",
+        "snapshot": "Take a snapshot of a running fleet, or list or delete a run's snapshots.",
         "drain": "Ask a learner to finish its step and leave.",
         "quorum": "Show or set the minimum quorum of a running fleet.",
         "rollback": "Undo the last update of one fragment.",

@@ -94,7 +94,10 @@ class FinalSnapshot:
         show = self._messages.append
         try:
             with OperatorClient(self._address) as client:
-                if client.status().global_step:
+                status = client.status()
+                if status.snapshot.pending:  # The next one cannot begin before that has ended.
+                    wait_for_snapshot(client, status.snapshot.pending, None, lambda _: None)
+                if status.global_step:
                     name = client.take_snapshot(timeout_s=_BEGIN_S, show=show)
                     describe_snapshot(name, wait_for_snapshot(client, name, None, show))
         except DilocoError as error:

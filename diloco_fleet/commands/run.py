@@ -89,7 +89,7 @@ from diloco_fleet.view.screen import Screen, open_screen
 
 _MAIN_OPTIONS = (
     *("num_learners", "total_global_steps", "total_tokens", "epochs", "run_id", "resume", "config"),
-    *("integration", "device", "recipe", "sync_interval", "standby", "data"),
+    *("integration", "device", "recipe", "standby", "data"),
 )
 
 

@@ -1,4 +1,4 @@
-"""``diloco snapshot``: takes a consistent snapshot of a running fleet, or lists those of a run."""
+"""``diloco snapshot``: takes a snapshot of a running fleet, or lists or deletes those of a run."""
 
 from __future__ import annotations
 
@@ -8,17 +8,17 @@ import click
 
 from decoupled_diloco.config.flags import SecondsRange
 from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.storage.snapshots import SnapshotName
 from decoupled_diloco.values.urls import Url, path_or_url
 from diloco_fleet.admin.operator_client import open_operator
 from diloco_fleet.admin.snapshots import describe_snapshot, wait_for_snapshot
 from diloco_fleet.admin.target import cluster_flag, fleet_options
 from diloco_fleet.local.restore import list_snapshots, snapshots_in
-from diloco_fleet.local.settings import stored_fleet
 from diloco_fleet.run_files import RUNS_FOLDER, RunFiles, find_run
 
 
 @click.command()
-@click.argument("what", nargs=-1, metavar="[list [PATH|URL]]")
+@click.argument("what", nargs=-1, metavar="[list|delete NAME] [PATH|URL]")
 @click.option("--wait/--no-wait", default=True, show_default=True, help="wait for completion")
 @click.option(
     "--timeout", "timeout_s", type=SecondsRange(min=0.0), show_default="600 without progress",
@@ -26,34 +26,34 @@ from diloco_fleet.run_files import RUNS_FOLDER, RunFiles, find_run
 )  # fmt: skip
 @fleet_options
 def command(what: tuple[str, ...], wait: bool, timeout_s: float | None, **fleet: object) -> None:
-    """Take a consistent snapshot of a running fleet, or list a run's snapshots.
+    """Take a snapshot of a running fleet, or list or delete a run's snapshots.
 
     The snapshot is taken at the next committed round, and every learner saves a checkpoint without
     stopping. If the training is over, it holds the final model. `diloco run --resume --snapshot
     NAME` restores it. `diloco snapshot list` shows the complete snapshots in a run directory, or in
-    the folder of snapshots at PATH or URL.
+    the folder of snapshots at PATH or URL. A requested or final snapshot stays until `diloco
+    snapshot delete NAME` removes it.
     """
-    if len(what) == 2 and what[0] == "list":
-        click.echo("\n".join(list_snapshots(snapshots_in(path_or_url(what[1])))))
-        return
-    if what == ("list",):
-        run_dir = fleet["run_dir"]
-        if fleet["address"] is not None or cluster_flag(fleet):
+    match what:
+        case ("list", *where) if len(where) <= 1:
+            click.echo("\n".join(list_snapshots(_find_snapshots(where, fleet))))
+        case ("delete", name, *where) if len(where) <= 1:
+            # Imported late, so that the other forms start quickly.
+            from synchronizer_server.node.restore import delete_snapshot
+
+            delete_snapshot(_find_snapshots(where, fleet), SnapshotName.parse(name))
+            click.echo(f"snapshot {name} is deleted")
+        case ():
+            _take(fleet, timeout_s, wait=wait)
+        case _:
             raise UsageError(
-                Reason.CONFIG_CONFLICT,
-                "list reads a run directory: give --run-dir, or the snapshots' PATH or URL",
+                Reason.CONFIG_INVALID,
+                f"{' '.join(what)!r} is not understood; `diloco snapshot` takes one, `diloco "
+                "snapshot list` shows them, and `diloco snapshot delete NAME` removes one",
             )
-        files = (
-            RunFiles(run_dir) if isinstance(run_dir, Path) else find_run(RUNS_FOLDER, running=False)
-        )
-        click.echo("\n".join(list_snapshots(_snapshots_of(files))))
-        return
-    if what:
-        raise UsageError(
-            Reason.CONFIG_INVALID,
-            f"{' '.join(what)!r} is not understood; `diloco snapshot` takes one, `diloco snapshot "
-            "list` shows them",
-        )
+
+
+def _take(fleet: dict[str, object], timeout_s: float | None, *, wait: bool) -> None:
     with open_operator(fleet) as client:
         name = client.take_snapshot(timeout_s=timeout_s, show=_show)
         if not wait:
@@ -66,6 +66,15 @@ def _show(line: str) -> None:
     click.echo(line, err=True)
 
 
-def _snapshots_of(files: RunFiles) -> Path | Url:
-    chosen = stored_fleet(files.config).snapshots if files.config.exists() else None
-    return chosen or files.snapshots
+def _find_snapshots(where: list[str], fleet: dict[str, object]) -> Path | Url:
+    """Returns the folder of snapshots that an argument names, or else that of the run directory."""
+    if where:
+        return snapshots_in(path_or_url(where[0]))
+    if fleet["address"] is not None or cluster_flag(fleet):
+        raise UsageError(
+            Reason.CONFIG_CONFLICT,
+            "this reads a run directory: give --run-dir, or the snapshots' PATH or URL",
+        )
+    run_dir = fleet["run_dir"]
+    files = RunFiles(run_dir) if isinstance(run_dir, Path) else find_run(RUNS_FOLDER, running=False)
+    return snapshots_in(files.root) if files.config.exists() else files.snapshots

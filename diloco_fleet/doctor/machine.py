@@ -51,12 +51,13 @@ def synchronizer_footprint(run: RunSettings, num_shards: int = 1) -> Footprint:
 
     The disk figures are averages over the fragments, which take turns at being checkpointed.
     """
+    num_kept = run.keep_snapshots or 2  # A series takes only what it finds, but needs a few.
     if num_shards > 1:
-        snapshots = costs.state_bytes(run) * run.keep_snapshots
+        snapshots = costs.state_bytes(run) * num_kept
         return Footprint(
             memory=0, disk=0, disk_with_snapshots=snapshots, process=costs.PROCESS_BYTES
         )
-    snapshots_and_store = costs.snapshot_bytes(run) * run.keep_snapshots + costs.store_bytes(run)
+    snapshots_and_store = costs.snapshot_bytes(run) * num_kept + costs.store_bytes(run)
     return replace(shard_footprint(run, 1), disk_with_snapshots=math.ceil(snapshots_and_store))
 
 

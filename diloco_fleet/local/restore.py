@@ -183,6 +183,8 @@ def list_snapshots(location: Path | Url) -> list[str]:
         if manifest.left_out:
             out = ", ".join(f"{k} ({v})" for k, v in sorted(manifest.left_out.items()))
             line += f"  left out: {out}"
+        if manifest.is_permanent:
+            line += "  (never pruned)"
         if manifest.is_discarded():
             line += "  (discarded by a restore)"
         lines.append(line)

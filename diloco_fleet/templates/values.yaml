@@ -14,7 +14,6 @@ run:
   data_mode: leases
   # The first round waits for so many learners. Keep this value when you add more.
   num_learners: 2
-  snapshot_every: 1000
 
 learner:
   # Per pod; 0 processes means one per GPU. Several processes or pods need torchrun in the command.

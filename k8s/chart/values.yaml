@@ -85,7 +85,7 @@ checkpoints:
   storage: 10Gi
   everySeconds: 300
 
-# Snapshots of the whole fleet, taken every run.snapshot_every global steps and by `diloco snapshot`.
+# Snapshots of the whole fleet, which are taken periodically, at the end, and by `diloco snapshot`.
 snapshots:
   # A URL, or a path in a volume that learners and synchronizers share. Without it, a snapshot stays in
   # the leader's store and holds no learner's state.

@@ -12,6 +12,7 @@ Contributions to later rounds are excluded, so no in-flight messages need to be 
 4. `SnapshotKept` ends the snapshot. So does `SnapshotFailed`, at any point.
 
 After the training, no further round comes, so a snapshot then begins at once and awaits no learner.
+One is due at the end of a run, which without a length is when its last script has ended.
 The synchronizer's state alone makes a valid snapshot: a learner that is left out returns as a new
 one.
 """
@@ -21,6 +22,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
+from decoupled_diloco.values.endings import SCRIPT_ENDED
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.effects import BeginSnapshot, EndSnapshot, KeepSnapshot
@@ -90,6 +92,8 @@ class Snapshots:
         self._has_tried = False
         """Whether a snapshot has begun since the last round, and no operator has asked again."""
         self._is_final_due = False
+        self._has_script_ended = False
+        """Whether the last learner to leave did so because its script had ended."""
         self._longest_s: float | None = None
         self._next_due = self._due_after(state.committed)
 
@@ -101,10 +105,14 @@ class Snapshots:
         step = self._state.committed
         due = self._next_due is not None and step >= self._next_due
         self._has_tried = False
-        self._is_final_due = state.finished and self._next_due is not None
+        self._is_final_due = state.settings.snapshot_every != 0
         # The learners of a complete run may take no further step, at which they would save.
         if self.pending is None and not state.finished and (due or self.wanted):
             self._begin(state.roster.live(), now)
+
+    def on_left(self, reason: str) -> None:
+        """Notes why a learner has left."""
+        self._has_script_ended = reason == SCRIPT_ENDED
 
     @property
     def is_at_rest(self) -> bool:
@@ -121,7 +129,9 @@ class Snapshots:
 
         An automatic snapshot waits until no learner is live, so that it includes their buffers.
         """
-        is_due = self.wanted or (self._is_final_due and not self._state.roster.live())
+        state = self._state
+        has_ended = state.finished or (self._has_script_ended and not state.settings.has_end)
+        is_due = self.wanted or (self._is_final_due and has_ended and not state.roster.live())
         if is_due and self.pending is None and not self._has_tried and self.is_at_rest:
             self._begin((), now)
 
@@ -205,7 +215,7 @@ class Snapshots:
 
     def _due_after(self, global_step: int) -> int | None:
         every = self._state.settings.snapshot_every
-        return (global_step // every + 1) * every if every else None
+        return (global_step // every + 1) * every if every > 0 else None
 
     def _bound_s(self) -> float:
         """Time allowed without progress; based on measurements after the first snapshot."""

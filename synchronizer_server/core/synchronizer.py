@@ -372,6 +372,7 @@ class SynchronizerCore:
         self.state.roster.move(learner, state)
         if state.has_left:
             self._data.on_left(learner, self.state.now)
+            self.snapshots.on_left(reason)
         self._drop_out(learner, reason)
 
     def _expire_silent(self, now: float) -> None:

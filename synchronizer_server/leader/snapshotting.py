@@ -2,13 +2,17 @@
 
 The core runs one snapshot at a time:
 
-1. `take` asks for one, unless the core's own schedule does.
+1. `take` asks for one on behalf of an operator, and `_take_automatically` whenever one is due and
+   the disk has room. With a number in ``snapshot_every``, the core's own schedule does.
 2. `BeginSnapshot` comes when a round is published. That round's files are *pinned*, which puts them
    into the snapshot while training goes on. The learners get a notice, and `take` returns.
 3. `on_clock` tells the core which learners have written their checkpoints.
 4. `KeepSnapshot` comes when no learner is awaited. Once the pin is done, the positions and the
    curves are written, and last the manifest, which makes the snapshot complete.
 5. `EndSnapshot` reports the outcome. The files of a failed snapshot are removed.
+
+A snapshot that an operator has asked for, or that ends the run, is *permanent*. The others are
+*periodic*, and are pruned as further ones complete.
 """
 
 from __future__ import annotations
@@ -22,14 +26,17 @@ from functools import partial
 from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.settings import AUTOMATIC
 from decoupled_diloco.storage.records import DAMAGE
 from decoupled_diloco.storage.snapshots import SnapshotName, line_of
 from decoupled_diloco.v1 import admin_pb2, types_pb2
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.values.curves import Curves
 from decoupled_diloco.values.versions import Incarnation
+from synchronizer_server.capacity import costs
 from synchronizer_server.core import effects as fx
 from synchronizer_server.core import events as ev
+from synchronizer_server.core.snapshot_series import DISK_SHARE, SnapshotSchedule
 from synchronizer_server.leader.dependencies import Dependencies
 from synchronizer_server.leader.fragments import Fragments, Handle, Spawn
 from synchronizer_server.leader.snapshot_uploads import SnapshotUploads
@@ -42,6 +49,9 @@ _MAX_REQUESTS: Final = 1024
 _MAX_REPEATS: Final = 2
 """Retries after damage. The first retry may still use a round from before the repair."""
 _SUBJECT: Final = "snapshot"
+_POLL_S: Final = 0.25
+_CHECKPOINT_BYTES: Final = 16
+"""Per parameter, a learner's weights, their published copy, and AdamW's two moments."""
 
 
 @dataclass(eq=False)
@@ -83,10 +93,15 @@ class SnapshotCoordinator:
         self.complete: SnapshotName | None = None
         self.complete_since = self.deps.clock()
         self._last: fx.EndSnapshot | None = None
+        self._schedule = SnapshotSchedule(0, self.complete_since)
+        self._is_permanent = False
+        """Whether the snapshot in progress, or the repetition of a failed one, is never pruned."""
 
     def start(self) -> None:
         """Looks for earlier snapshots, in the background so that no failover waits for them."""
         self.spawn(self._find_complete())
+        if self.deps.settings.snapshot_every == AUTOMATIC:
+            self.spawn(self._take_automatically())
 
     async def _find_complete(self) -> None:
         deps = self.deps
@@ -106,6 +121,47 @@ class SnapshotCoordinator:
         # A snapshot of this term may have completed during the search, and is then the newest.
         if valid and self.complete is None:
             self.complete = valid[-1]
+            self._schedule.on_begun(self.complete.global_step, self.complete_since)
+
+    async def _take_automatically(self) -> None:
+        """Asks for a snapshot whenever one is due. Runs until the term ends."""
+        deps = self.deps
+        state = deps.core.state
+        snapshots = deps.core.snapshots
+        # A term that merges nothing, as that of a complete run, needs none.
+        first_step = state.committed
+        while True:
+            await asyncio.sleep(_POLL_S)
+            is_training = state.committed > first_step and not snapshots.is_at_rest
+            if not is_training or snapshots.wanted or snapshots.pending is not None:
+                continue
+            if not self._schedule.is_due(state.committed, state.num_fragments, deps.clock()):
+                continue
+            try:
+                await self._check_room()
+            except DilocoError as error:
+                self._warn(f"no snapshot is taken: {error.message}")
+                self._schedule.on_begun(state.committed, deps.clock())
+            else:
+                self.handle(ev.SnapshotWanted())
+
+    async def _check_room(self) -> None:
+        """Raises ``DISK_FULL`` unless a snapshot fits, so that none takes the store's space."""
+        deps = self.deps
+        if deps.uploads is not None:
+            return
+        committer = deps.committer
+        state = deps.core.state
+        num_checkpoints = sum(learner.records_parts for learner in state.roster.live())
+        per_parameter = costs.snapshot_bytes(deps.settings) + _CHECKPOINT_BYTES * num_checkpoints
+        num_bytes = per_parameter * sum(map(committer.num_elements, range(state.num_fragments)))
+        count = partial(committer.store.snapshots.count_fitting, num_bytes)
+        if not await committer.snapshot_runner.submit(count):
+            raise DilocoError(
+                Reason.DISK_FULL,
+                f"one needs about {num_bytes / 1e9:.2g} GB, which is over {DISK_SHARE:.0%} of the "
+                "free disk; make room, send them to a URL, or set snapshot_every",
+            )
 
     # -- requests and markers ----------------------------------------------------------------------
 
@@ -124,7 +180,7 @@ class SnapshotCoordinator:
             if state.draining:
                 raise _no_more()
             if self.deps.core.snapshots.is_at_rest and self._has_snapshot_of(state.committed):
-                return self._name(state.committed)
+                return await self._make_permanent(self._name(state.committed))
             future = asyncio.get_running_loop().create_future()
             # Marks a failure as retrieved, in case the caller has disconnected.
             future.add_done_callback(lambda done: done.exception())
@@ -135,6 +191,18 @@ class SnapshotCoordinator:
                     oldest.set_exception(_too_many())
             self.handle(ev.SnapshotWanted())
         return await asyncio.shield(future)
+
+    async def _make_permanent(self, name: SnapshotName) -> SnapshotName:
+        # A manifest that is not submitted yet reads the flag. Any other is written first, because
+        # a runner keeps the order of its jobs.
+        self._is_permanent = self.deps.core.snapshots.pending is not None
+        committer = self.deps.committer
+        if (uploads := self.deps.uploads) is not None:
+            await uploads.runner.submit(partial(uploads.remote.make_permanent, name))
+        else:
+            job = partial(committer.store.snapshots.make_permanent, name)
+            await committer.snapshot_runner.submit(job)
+        return name
 
     def _has_snapshot_of(self, global_step: int) -> bool:
         pending = self.deps.core.snapshots.pending
@@ -210,9 +278,14 @@ class SnapshotCoordinator:
         self._positions_at_cut = self.positions()
         self.spawn(self._watch_pin(effect.global_step, self._pinned))
         self._notify(effect.global_step, over=False)
+        self._schedule.on_begun(effect.global_step, self.deps.clock())
+        # Scripts that end an open-ended run may return any number of times, so that is no end.
+        has_passes = self.deps.settings.epochs > 0 and self.deps.core.snapshots.is_at_rest
+        self._is_permanent |= self.deps.core.state.finished or has_passes
         for future in self._requests.values():
             if not future.done():
                 future.set_result(name)
+                self._is_permanent = True
         logger.info("snapshot %s begins with %s", name, ", ".join(effect.awaited) or "no learners")
         self.deps.journal.write("snapshot_begun", snapshot=str(name), awaited=list(effect.awaited))
 
@@ -241,16 +314,8 @@ class SnapshotCoordinator:
     async def _keep(self, effect: fx.KeepSnapshot) -> None:
         settings = self.deps.settings
         committer = self.deps.committer
-        manifest = Manifest(
-            name=self._name(effect.global_step),
-            run_id=settings.run_id,
-            group=0,
-            versions=self._versions,
-            participants=effect.recorded,
-            left_out=effect.left_out,
-        )
-        # The final model must not displace a snapshot that has the learners' state.
-        keep = settings.keep_snapshots + manifest.is_final
+        name = self._name(effect.global_step)
+        keep = settings.keep_snapshots
         assert self._pinned is not None, "begun before it is kept"
         try:
             await asyncio.shield(self._pinned)
@@ -259,19 +324,28 @@ class SnapshotCoordinator:
         try:
             if self._positions_at_cut.shards:
                 await committer.snapshot_runner.submit(
-                    partial(committer.store.keep_positions, self._positions_at_cut, manifest.name)
+                    partial(committer.store.keep_positions, self._positions_at_cut, name)
                 )
             if curves := self.curves().until(effect.global_step):
                 await committer.snapshot_runner.submit(
-                    partial(committer.store.keep_curves, curves, manifest.name)
+                    partial(committer.store.keep_curves, curves, name)
                 )
+            manifest = Manifest(
+                name=name,
+                run_id=settings.run_id,
+                group=0,
+                versions=self._versions,
+                participants=effect.recorded,
+                left_out=effect.left_out,
+                is_permanent=self._is_permanent,
+            )
             if self.deps.uploads is None:
                 await committer.snapshot_runner.submit(
                     lambda: committer.store.snapshots.keep(manifest, keep)
                 )
             else:
                 await self.deps.uploads.upload(manifest, keep, self._count_copy)
-                await self._drop(manifest.name)
+                await self._drop(name)
         except DilocoError as error:
             await self._fail(effect.global_step, error)
         else:
@@ -281,6 +355,8 @@ class SnapshotCoordinator:
     def _end(self, effect: fx.EndSnapshot) -> None:
         name = self._name(effect.global_step)
         self._last = effect
+        self._schedule.on_ended(self.deps.clock())
+        self._is_permanent &= self._num_repeats > 0
         if effect.failure:
             self.num_failed += 1
             self.fragments.unpin()

@@ -29,7 +29,12 @@ from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.storage import objects
 from decoupled_diloco.storage.discard_marks import remove_mark, write_mark
 from decoupled_diloco.storage.run_identity import Parent, check_own, uid_at
-from decoupled_diloco.storage.snapshots import SnapshotName, first_term_of_new_line, line_of
+from decoupled_diloco.storage.snapshots import (
+    MANIFEST,
+    SnapshotName,
+    first_term_of_new_line,
+    line_of,
+)
 from decoupled_diloco.storage.store_format import record_name
 from decoupled_diloco.values.urls import Url
 from synchronizer_server.core.forks import count_unshared, with_term_end
@@ -46,7 +51,7 @@ from synchronizer_server.store.curves import restore_curves
 from synchronizer_server.store.cut import Cut
 from synchronizer_server.store.disk import DiskStore
 from synchronizer_server.store.envelope import decode_record
-from synchronizer_server.store.files import read_if_exists
+from synchronizer_server.store.files import read_if_exists, storage_errors
 from synchronizer_server.store.paths import SNAPSHOTS, StorePaths
 from synchronizer_server.store.positions import Positions, ShardPosition
 from synchronizer_server.store.remote_snapshots import RemoteSnapshots
@@ -407,6 +412,21 @@ def _going_back(manifests: list[Manifest], newest: SnapshotName) -> list[Manifes
 def complete_snapshots(location: Path | Url) -> list[Manifest]:
     """Returns the complete snapshots in a folder or under a URL, oldest first."""
     return _snapshots_at(location).complete()
+
+
+def delete_snapshot(location: Path | Url, name: SnapshotName) -> None:
+    """Removes a complete snapshot of any kind from a folder or URL of snapshots.
+
+    Raises:
+        DilocoError: SNAPSHOT_NOT_FOUND, or an error of the storage.
+    """
+    choose(complete_snapshots(location), str(name))
+    if isinstance(location, Url):
+        RemoteSnapshots(location).drop(name)
+        return
+    with storage_errors(folder := location / str(name)):
+        (folder / MANIFEST).unlink()  # First, so that an interruption leaves no damaged snapshot.
+        shutil.rmtree(folder)
 
 
 def _snapshots_at(location: Path | Url) -> DiskSnapshots | RemoteSnapshots:

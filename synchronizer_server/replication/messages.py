@@ -235,7 +235,11 @@ def check_settings(text: str, settings: RunSettings, leader: ProtocolRange) -> N
 
 def _as_text(settings: RunSettings) -> dict[str, object]:
     """Returns the settings as they travel. They are text, because JSON has no infinity."""
-    return {name: str(value) for name, value in asdict(settings).items()}
+    values = asdict(settings)
+    # Release 0.8.0 has other defaults for these, and a difference changes no round.
+    values |= {"snapshot_every": max(settings.snapshot_every, 0)}
+    values |= {"keep_snapshots": settings.keep_snapshots or 2}
+    return {name: str(value) for name, value in values.items()}
 
 
 def check_num_shards(of_leader: int, of_standby: int) -> None:

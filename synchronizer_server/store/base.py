@@ -38,6 +38,8 @@ class Manifest:
         left_out: why the other learners that were live at the cut are not in it.
         discarded_by: the lines of the run (see `line_of`) in which a restore has discarded this
             snapshot. The manifest's file never changes, so marker files next to it store this.
+        is_permanent: whether it is never pruned, because it was requested or ends a run. The others
+            are *periodic*, and have a marker file too.
     """
 
     name: SnapshotName
@@ -47,6 +49,7 @@ class Manifest:
     participants: Mapping[str, Incarnation]
     left_out: Mapping[str, str]
     discarded_by: frozenset[int] = frozenset()
+    is_permanent: bool = False
 
     def is_discarded(self, line: int | None = None) -> bool:
         """Whether a restore in ``line`` or an earlier line discarded it; None means any line."""

@@ -28,7 +28,7 @@ from synchronizer_server.store.base import Manifest
 from synchronizer_server.store.envelope import encode_manifest
 from synchronizer_server.store.files import make_directory, storage_errors
 from synchronizer_server.store.paths import listing
-from synchronizer_server.store.snapshots import check_written, manifest_in, retained
+from synchronizer_server.store.snapshots import check_written, manifest_in, mark_periodic, retained
 
 logger = logging.getLogger(__name__)
 
@@ -97,7 +97,7 @@ class RemoteSnapshots:
         Args:
             manifest: the snapshot.
             staging: the folder of snapshots in which it is pinned.
-            keep: number of complete snapshots to keep.
+            keep: number of periodic snapshots to keep, or 0 for a series.
             stop: set to abandon the upload, which then raises SNAPSHOT_FAILED.
             on_copied: called after each file.
         """
@@ -114,6 +114,7 @@ class RemoteSnapshots:
         if stop.is_set() or not sizes.items() <= objects.sizes(folder).items():
             raise _abandoned()
         check_written(source, folder)
+        mark_periodic(folder, is_periodic=not manifest.is_permanent)
         objects.write(folder / MANIFEST, [encode_manifest(manifest)])
         kept = retained([*others, manifest], keep, source)
         try:
@@ -130,6 +131,10 @@ class RemoteSnapshots:
         file_names = sorted(objects.sizes(folder), key=lambda x: x != MANIFEST)
         objects.remove(folder / x for x in file_names)
         objects.remove_if_empty(folder)
+
+    def make_permanent(self, name: SnapshotName) -> None:
+        """Exempts a snapshot from pruning."""
+        mark_periodic(self.url / str(name), is_periodic=False)
 
     def drop_incomplete(self, name: SnapshotName) -> None:
         """Removes what a failed snapshot left. A complete one of that name may be another run's."""

@@ -9,13 +9,14 @@
     PATH/snapshots/TERM.STEP/LEARNER.safetensors              checkpoints of learners on this disk
     PATH/snapshots/TERM.STEP/manifest.json                    written last; marks it complete
     PATH/snapshots/TERM.STEP/line-0.discarded                 if a restore went back past it
+    PATH/snapshots/TERM.STEP/periodic                         if it may be pruned
     PATH/snapshots/TERM.STEP/never-prune                      if it keeps rounds that left the run
 
 Files of the store are never changed, only replaced, so a link to one is as good as a copy.
 
 The leader takes a snapshot with `DiskSnapshots.pin`, waits for the shards and the learners to add
-their files, and completes it with `keep`, which prunes the older ones. A snapshot that fails is
-dropped, and the next leader cleans up after one that was interrupted.
+their files, and completes it with `keep`, which prunes the periodic ones. A snapshot that fails
+is dropped, and the next leader cleans up after one that was interrupted.
 
 A store that is about to drop rounds *rescues* them first, with `begin_rescue` and `end_rescue`.
 Shards add their files in between. Only an operator removes such a snapshot.
@@ -23,17 +24,18 @@ Shards add their files in between. Only an operator removes such a snapshot.
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import errno
 import logging
 import shlex
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, reach
-from decoupled_diloco.storage import presence
+from decoupled_diloco.storage import objects, presence
 from decoupled_diloco.storage.buffer_sets import BufferSet
 from decoupled_diloco.storage.cuts import StoredCut
 from decoupled_diloco.storage.discard_marks import MARK_SUFFIX, read_marks, remove_mark
@@ -55,6 +57,7 @@ from decoupled_diloco.storage.store_format import (
 )
 from decoupled_diloco.values.urls import Url
 from synchronizer_server.core.records import RoundRecord
+from synchronizer_server.core.snapshot_series import DISK_SHARE, MOST_KEPT, thinned
 from synchronizer_server.store.base import Manifest, snapshot_missing
 from synchronizer_server.store.cut import Cut
 from synchronizer_server.store.envelope import (
@@ -84,6 +87,8 @@ STAGING: Final = "staging"
 """The folder of a store that holds a snapshot while it is uploaded or restored."""
 
 _NEVER_PRUNE: Final = "never-prune"
+_PERIODIC: Final = "periodic"
+"""Marks the snapshots that may be pruned, so that none of an earlier release is."""
 _COPY_BYTES: Final = 1 << 22
 _NO_LINKS: Final = frozenset(
     {errno.EXDEV, errno.EPERM, errno.EMLINK, errno.ENOSYS, errno.EOPNOTSUPP}
@@ -143,8 +148,8 @@ class DiskSnapshots:
 
         Args:
             manifest: names a pinned snapshot and its learners.
-            keep: number of complete snapshots to keep, at least 1. Older and incomplete ones
-                are removed.
+            keep: number of periodic snapshots to keep, or 0 for a series that fits the disk. The
+                other periodic snapshots and the incomplete ones are removed.
 
         Raises:
             DilocoError: as `pin` and `check_written`. The earlier snapshots are then unchanged.
@@ -152,12 +157,35 @@ class DiskSnapshots:
         self.check_owner()
         directory = self._directory(manifest.name)
         check_written(directory, directory)
+        mark_periodic(directory, is_periodic=not manifest.is_permanent)
         write_durably(directory / MANIFEST, encode_manifest(manifest))
-        ordinary = (other for other in self.complete() if not self._is_rescue(other.name))
-        kept = retained(ordinary, keep, directory)
+        kept = retained(self.complete(), keep, directory, most=keep or self.count_fitting())
         # If this call has hung across a failover, a later name may be the new leader's.
         earlier = (name for name in self._own_names() if name < manifest.name)
         self._remove_all(name for name in earlier if name not in kept)
+
+    def count_fitting(self, expected_bytes: float = 1.0) -> int:
+        """Returns how many periodic snapshots fit into their share of the disk.
+
+        Files count in full although they may be links, because the store soon replaces its own.
+
+        Args:
+            expected_bytes: the size of one, which applies until there is one to measure.
+
+        Raises:
+            DilocoError: ``STORAGE_FAILED``.
+        """
+        folder = self._paths.snapshots
+        if (free := volume_of(folder).free_bytes(folder)) is None:
+            return MOST_KEPT
+        periodic = (other for other in self.complete() if not other.is_permanent)
+        sizes = [_size_of(self._directory(other.name)) for other in periodic]
+        share = DISK_SHARE * (free + sum(sizes))
+        return min(int(share / (max(sizes, default=0) or expected_bytes)), MOST_KEPT)
+
+    def make_permanent(self, name: SnapshotName) -> None:
+        """Exempts a snapshot from pruning. Raises ``STORAGE_FAILED``."""
+        mark_periodic(self._directory(name), is_periodic=False)
 
     def drop(self, name: SnapshotName) -> None:
         """Removes a snapshot, its manifest first. A rescue or another run's complete one stays.
@@ -209,6 +237,7 @@ class DiskSnapshots:
         make_directory(directory)
         # First, because a leader that shares the folder removes the incomplete snapshots in it.
         write_durably(directory / _NEVER_PRUNE, b"delete this folder once you do not need it\n")
+        self.make_permanent(name)
         if not self._is_complete(name):
             self.pin(cut)
             for path in filter(presence.exists, (self._paths.positions, self._paths.curves)):
@@ -372,12 +401,35 @@ def manifest_in(folder: Path | Url, data: bytes | None) -> Manifest | None:
         return None
     if manifest is None or str(manifest.name) != folder.name:
         return None
-    return dataclasses.replace(manifest, discarded_by=read_marks(folder))
+    mark = folder / _PERIODIC
+    is_periodic = objects.exists(mark) if isinstance(mark, Url) else presence.exists(mark)
+    return dataclasses.replace(
+        manifest, discarded_by=read_marks(folder), is_permanent=not is_periodic
+    )
 
 
-def retained(complete: Iterable[Manifest], keep: int, pinned: Path) -> set[SnapshotName]:
-    """Returns the snapshots that stay: the one in ``pinned``, and the newest ``keep`` of its line.
+def mark_periodic(folder: Path | Url, *, is_periodic: bool) -> None:
+    """Records whether the snapshot in a folder may be pruned. Raises the errors of its storage."""
+    mark = folder / _PERIODIC
+    if isinstance(mark, Url):
+        if is_periodic:
+            objects.write(mark, [b""])
+        elif objects.exists(mark):
+            objects.remove([mark])
+    elif is_periodic:
+        write_durably(mark, b"")
+    elif presence.exists(mark):
+        with storage_errors(mark):
+            mark.unlink()
+            sync_path(mark.parent)
 
+
+def retained(
+    complete: Sequence[Manifest], keep: int, pinned: Path, *, most: int = MOST_KEPT
+) -> set[SnapshotName]:
+    """Returns the snapshots that stay: the one in ``pinned``, the permanent ones, and a few more.
+
+    Those are the newest ``keep`` periodic snapshots of its line, or with 0 a series of ``most``.
     Snapshots that a restore has discarded count as the oldest. Otherwise they would displace the
     restored snapshot, which is the last one that is known to be good.
     """
@@ -386,7 +438,7 @@ def retained(complete: Iterable[Manifest], keep: int, pinned: Path) -> set[Snaps
     is_valid = {
         manifest.name: not manifest.is_discarded(new.line)
         for manifest in complete
-        if manifest.name.line == new.line
+        if manifest.name.line == new.line and not manifest.is_permanent
     }
     # The last restore may have left no marks: it could not write them, or its release had none.
     if (went_back := record.data.went_back) is not None:
@@ -396,7 +448,12 @@ def retained(complete: Iterable[Manifest], keep: int, pinned: Path) -> set[Snaps
         if restored in is_valid:
             is_valid[restored] = True
     names = sorted(is_valid, key=lambda name: (is_valid[name], name))
-    return {*names[-keep:], new}
+    count = keep or max(most, 1)
+    if not keep:
+        steps = thinned((name.global_step for name in names if is_valid[name]), count)
+        names = [name for name in names if name.global_step in steps or not is_valid[name]]
+    permanent = (manifest.name for manifest in complete if manifest.is_permanent)
+    return {new, *names[-count:], *permanent}
 
 
 def check_written(pinned: Path, folder: Path | Url) -> None:
@@ -411,6 +468,14 @@ def check_written(pinned: Path, folder: Path | Url) -> None:
     if (buffers := read_if_exists(pinned / BUFFERS_FILE)) is not None:
         BufferSet.from_file(buffers, pinned / BUFFERS_FILE)
     SnapshotRanges(folder, envelope.num_shards).verify(envelope, pinned)
+
+
+def _size_of(folder: Path) -> int:
+    size = 0
+    for path in listing(folder):
+        with contextlib.suppress(OSError):  # A late learner may have renamed its file since.
+            size += path.stat().st_size
+    return size
 
 
 def _record_in(pinned: Path) -> Envelope:

@@ -18,7 +18,7 @@ from typing import Final, Protocol
 
 import numpy as np
 
-from decoupled_diloco import memory
+from decoupled_diloco import machine, memory
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.files import fsync_path
 from decoupled_diloco.storage import presence
@@ -81,6 +81,10 @@ class Volume:
     def exists(self, path: Path) -> bool:
         """Like `presence.exists`, but faster for a path that does exist."""
         return os.access(path, os.F_OK) or presence.exists(path)
+
+    def free_bytes(self, path: Path) -> int | None:
+        """See `machine.free_disk`."""
+        return machine.free_disk(path)
 
     def remove_tree(self, path: Path) -> None:
         """Removes a directory with all its contents."""

@@ -41,7 +41,8 @@ def test_it_keeps_its_recipe_under_the_settings_file_of_the_chart_and_compose(re
 def test_its_description_alone_keeps_the_recipe_as_in_a_snapshot(readings, tmp_path):
     (tmp_path / "store/settings.json").unlink()
     shutil.rmtree(tmp_path / "store/tape")
-    assert settings_in(tmp_path, **FLAGS) == paper_settings(**readings["settings"]).resolved()
+    expected = readings["settings"] | {"snapshot_every": -1, "keep_snapshots": 0}  # the defaults
+    assert settings_in(tmp_path, **FLAGS) == paper_settings(**expected).resolved()
 
 
 @pytest.mark.asyncio

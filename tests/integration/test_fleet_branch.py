@@ -48,7 +48,7 @@ def test_a_branch_inherits_settings_and_state_and_leaves_its_parent_alone(tmp_pa
     source = (ISLAND if launcher else SCRIPT).replace("randn(100,", "randn(10_000,")
     (script := tmp_path / "train.py").write_text(SEED + source)
     command = (sys.executable, *launcher, optimizer_probe.__file__, tmp_path / "states", script)
-    flags = ("--learners", "1", "--global-steps", "0", "--", *map(str, command))
+    flags = ("--learners=1", "--global-steps=0", "--snapshot-every=0", "--", *map(str, command))
     with closing(Fleet(tmp_path / "main", *flags, settings=SETTINGS)) as main:
         main.wait_for_rounds(6)
         assert diloco("snapshot", "--run-dir", str(main.files.root)).returncode == 0

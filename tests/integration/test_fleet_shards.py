@@ -45,7 +45,9 @@ def test_a_killed_run_resumes_with_more_shards_fewer_and_none(tmp_path, standby)
 @pytest.mark.parametrize("standby", [False, True], ids=["alone", "standby"])
 def test_a_snapshot_restores_a_run_that_has_lost_a_shard_in_every_replica(tmp_path, standby):
     flags = ("--shards", "2", "--learners", "1", "--global-steps", "0", "--pace", "0.1")
-    with closing(Fleet(tmp_path, *flags, settings=small(4), standby=standby)) as fleet:
+    with closing(
+        Fleet(tmp_path, "--snapshot-every=0", *flags, settings=small(4), standby=standby)
+    ) as fleet:
         fleet.wait_for_rounds(4)
         output = said(fleet, "snapshot", "--wait", "--run-dir")
         name = SnapshotName.parse(re.search(r"snapshot (\S+) is complete", output)[1])

@@ -57,7 +57,7 @@ def struck(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Struck]:
     fleet = Fleet(
         folder,
         *("--learners", "2", "--quorum", "2", "--global-steps", "0", "--pace", "0.1"),
-        *("--evaluate-every", "100000"),
+        *("--evaluate-every", "100000", "--snapshot-every", "0"),
         faults=faults,
     )
     try:
@@ -103,7 +103,7 @@ def test_a_snapshot_is_taken_while_the_fleet_runs(fleet: Fleet) -> None:
     name = line["snapshot"]
     assert lines_mention(taken.stdout.splitlines(), (name, "complete", "learner-0, learner-1"))
     assert fleet.status()["snapshot"]["complete"] == name
-    assert listed(fleet) == [f"{name}  learner-0, learner-1"]
+    assert listed(fleet) == [f"{name}  learner-0, learner-1  (never pruned)"]
 
 
 def test_a_learner_that_dies_in_the_middle_is_left_out(struck: Struck) -> None:

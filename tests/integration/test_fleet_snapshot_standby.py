@@ -38,6 +38,7 @@ def test_a_fleet_with_a_standby_goes_on_from_a_snapshot_and_fails_over(tmp_path:
     fleet = Fleet(
         tmp_path,
         *("--learners", "2", "--global-steps", "0", "--pace", "0.1", "--evaluate-every", "100000"),
+        "--snapshot-every=0",
         settings=small() + "max_restarts = 1000\nrestart_wait_s = 0.5\n",
         standby=True,
     )

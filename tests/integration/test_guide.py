@@ -135,7 +135,9 @@ def test_the_tasks_of_the_runbook_work_on_a_fleet_that_was_started_by_hand(clone
     pages = (page(x) for x in ("launching", "operations", "upgrading"))
     by_hand, runbook, upgrading = on_free_ports(*pages)
     issue, _, serve = block_with("diloco-synchronizer serve", by_hand).partition("\n")
-    serve = serve.replace("200k", "20M").replace("--keep-snapshots 10", "--keep-snapshots 1000")
+    serve = serve.replace("200k", "20M").replace(
+        "--store", "--snapshot-every 100 --keep-snapshots 1000 --store"
+    )
     as_hub = serve.partition("diloco-synchronizer")[0]
     show = block_with("diloco status --address", runbook)
     as_operator = show.partition("diloco status")[0]

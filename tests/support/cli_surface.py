@@ -15,7 +15,7 @@ CORPUS = "--data --text-field --max-bad-fraction --tokenizer --model --init-from
 CORPUS += " --data-weights --held-out-data --token-dtype --corpus-format"
 SURFACE = {
     "run": """--config --learners --global-steps --quorum --num-fragments --sync-interval --grace
-        --outer-optimizer --evaluate-command --weighting --total-tokens
+        --outer-optimizer --evaluate-command --weighting --total-tokens --epochs
         --merge --codec-up --codec-down --preset --batch-size --sequence-length --learning-rate
         --precision --seed --pace --slow-learner --restart --max-restarts --redis --standby
         --merge-threads

@@ -20,6 +20,7 @@ from learner_client import (
     load_published,
     load_training_state,
 )
+from synchronizer_server.core.events import SnapshotWanted
 from synchronizer_server.node.restore import restore_store
 from tests.support.synchronizer.shard_kit import Lockstep, Model, running, settings_for
 
@@ -52,10 +53,12 @@ async def fleet_with_snapshots(
 
 
 async def begin_snapshot(fleet: Lockstep) -> str:
+    """Begins a periodic snapshot, which later ones may prune."""
     engine = fleet.replica.engine
-    request = asyncio.ensure_future(engine.snapshots.take(f"after-{fleet.replica.committed}"))
-    await fleet.step_until(request.done)
-    return str(request.result())
+    snapshots = engine.core.snapshots
+    engine.handle(SnapshotWanted())
+    await fleet.step_until(lambda: not snapshots.wanted)
+    return f"{engine.core.state.term}.{snapshots.cut}"
 
 
 async def end_snapshot(fleet: Lockstep):

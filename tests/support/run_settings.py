@@ -21,6 +21,7 @@ def run_settings(**values) -> RunSettings:
 
     Fixtures also run on releases before 0.6.0, whose only recipe is ``classic`` and has no name.
     """
+    values = {"snapshot_every": 0} | values  # Most tests would only be slowed by snapshots.
     if hasattr(RunSettings, "from_recipe"):
         return RunSettings.from_recipe(**values)
     values.pop("recipe", None)

@@ -40,9 +40,9 @@ run:
   data_mode: {"default": "shards", "choices": ["shards", "leases"]}
   data_length: {"default": 0}
   data_lease_length: {"default": 256}
-  snapshot_every: {"default": 0}
+  snapshot_every: {"default": -1}
   branch_schedule: {"default": "auto", "choices": ["auto", "own", "parent"]}
-  keep_snapshots: {"default": 2}
+  keep_snapshots: {"default": 0}
   snapshot_timeout_s: {"default": 300.0}
   push_floor_s: {"default": 1.0}
   push_timeout_s: {"default": 60.0}

@@ -11,6 +11,7 @@ from tests.deploy.containers.compose_fleet import ComposeFleet
 SETTINGS = {
     "DILOCO_NUM_LEARNERS": 3,
     "DILOCO_TOTAL_GLOBAL_STEPS": 0,
+    "DILOCO_SNAPSHOT_EVERY": 0,  # Tests count the snapshots that they ask for.
     "DILOCO_BATCH_SIZE": 2,
     "DILOCO_SEQUENCE_LENGTH": 64,
     "PACE": 0.3,

@@ -57,6 +57,5 @@ def test_the_settings_of_diloco_init_reach_the_containers(tmp_path, monkeypatch)
     assert (config["name"], learner["image"]) == ("my-project", "my-project:dev")
     assert shlex.split(learner["environment"]["DILOCO_COMMAND"])[1:] == ["train.py", *arguments]
     assert prepare["command"] == ["--data-mode=leases"]
-    run = (prepare["environment"][f"DILOCO_{x}"] for x in ("TOTAL_TOKENS", "SNAPSHOT_EVERY"))
-    assert list(run) == ["20B", "1000"]
+    assert prepare["environment"]["DILOCO_TOTAL_TOKENS"] == "20B"
     assert not prepare["environment"].get("DILOCO_RECIPE"), "the run decides whether to flatten"

@@ -49,7 +49,7 @@ def test_all_files_state_the_same_recommended_run():
     resolved = resolve({}, {}, Path("run.toml"), default_run_id="run")
     run, fleet = resolved.run.value, resolved.fleet.value
     assert (run.recipe, run.outer_optimizer, run.data_mode) == ("auto", "isoloco-dense", "leases")
-    assert (run.total_tokens, run.total_global_steps, run.snapshot_every) == (10**8, 0, 1000)
+    assert (run.total_tokens, run.total_global_steps, run.snapshot_every) == (10**8, 0, -1)
     assert fleet.command == ("python", "train.py")
 
     stated = tomllib.loads(Path("run.toml").read_text())["run"]

@@ -21,6 +21,7 @@ from synchronizer_server.core.forks import with_term_end
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.store import DiskStore, Manifest
 from tests.support.messages import lines_mention, mentions
+from tests.support.synchronizer.branch_kit import store_a_run
 from tests.support.synchronizer.store_scenario import (
     DESCRIPTION,
     RUN,
@@ -133,6 +134,14 @@ def test_a_refused_restore_changes_nothing(files, choice, skip_data, reason, tex
     assert loaded is not None
     assert loaded[0].global_step == 11
     store.close()
+
+
+def test_a_snapshot_is_deleted_by_its_name(tmp_path: Path) -> None:
+    store_a_run(tmp_path / "store", "uid")
+    arguments = ["delete", "1.2", str(tmp_path / "snapshots")]
+    assert CliRunner().invoke(snapshot_command, arguments).exit_code == 0
+    assert not list((tmp_path / "snapshots").iterdir())
+    assert "SNAPSHOT_NOT_FOUND" in str(CliRunner().invoke(snapshot_command, arguments).exception)
 
 
 def test_list_reports_that_there_are_no_snapshots(files: RunFiles) -> None:

@@ -150,6 +150,10 @@ class MemoryVolume(Volume):
         """See `Volume`."""
         return self._find(path.parts) is not None
 
+    def free_bytes(self, path: Path) -> int | None:
+        """See `Volume`. Memory has no size of its own."""
+        return None
+
     def remove_tree(self, path: Path) -> None:
         """See `Volume`."""
         for name, node in list(self._folder(path.parts).entries.items()):

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 
 from decoupled_diloco.storage.run_identity import UID_KEY
+from synchronizer_server.core.events import SnapshotWanted
 from synchronizer_server.node.restore import complete_snapshots
 from tests.support.learner.learner_kit import make_settings
 from tests.support.learner.published_kit import StoredRun, tied_model
@@ -16,9 +16,11 @@ def settings(run_id="main", **changes):
 
 
 async def snapshot_of(replica, script):
+    """Takes a periodic snapshot, which later ones may prune."""
     status = replica.engine.snapshots.status
-    request = asyncio.ensure_future(replica.engine.snapshots.take(status().last + "next"))
-    await script.train_until(lambda: request.done() and status().complete == str(request.result()))
+    before = status().last
+    replica.engine.handle(SnapshotWanted())
+    await script.train_until(lambda: before != status().last == status().complete != "")
     return status().complete
 
 

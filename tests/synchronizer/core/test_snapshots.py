@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core import effects as ef
 from synchronizer_server.core import events as ev
+from synchronizer_server.core.snapshot_series import SnapshotSchedule
 from synchronizer_server.core.snapshots import NO_DIRECTORY
 from tests.support.core.script import ACTIONS, Script, only, settings
 from tests.support.properties import examples
@@ -106,6 +107,28 @@ def test_a_complete_run_takes_its_last_snapshot_once_the_learners_have_left():
     (keep,) = only(leave(s, "c"), ef.KeepSnapshot)
     assert (keep.global_step, keep.recorded, keep.left_out) == (40, {}, {})
     assert only(s.feed(ev.SnapshotKept(global_step=40)) + s.advance(1.0), ef.BeginSnapshot) == []
+
+
+@pytest.mark.parametrize(("reason", "num_begun"), [("done", 1), ("SIGTERM", 0)])
+def test_a_run_without_a_length_ends_with_a_snapshot_when_its_scripts_do(reason, num_begun):
+    s = fleet(snapshot_every=-1)
+    commit(s)
+    assert only(leave(s, "a", "b"), ef.BeginSnapshot) == []
+    last = ev.LearnerLeft(learner_id="c", incarnation=s.lives["c"], reason=reason)
+    assert len(only(s.feed(last), ef.BeginSnapshot)) == num_begun
+
+
+@pytest.mark.parametrize(("round_s", "snapshot_s"), [(0.03, 0.1), (1.0, 30.0), (100.0, 600.0)])
+def test_automatic_snapshots_take_two_percent_of_the_time_and_stay_recent(round_s, snapshot_s):
+    schedule, cuts = SnapshotSchedule(0, 0.0), []
+    for step in range(1, 5000):
+        if schedule.is_due(step, 12, now := step * round_s):
+            assert len(cuts) * snapshot_s <= 0.02 * now + 5
+            schedule.on_begun(step, now)
+            schedule.on_ended(now + snapshot_s)
+            cuts.append(step)
+    assert cuts[0] <= 60
+    assert cuts[-1] > 3400
 
 
 def test_a_request_takes_the_last_round_once_all_learners_have_left():

@@ -42,7 +42,7 @@ class Run:
         """Restores a snapshot, and lets the one that holds the discarded rounds be pruned."""
         result = restore.restore_store(self.folder / store, RUN, self.snapshots, choice)
         for marker in self.folder.glob("snapshots/*/never-prune"):
-            marker.unlink()
+            marker.rename(marker.with_name("periodic"))
         return result
 
     def take_snapshot(self, keep):

@@ -14,6 +14,7 @@ from decoupled_diloco.storage.snapshots import SnapshotName
 from decoupled_diloco.v1 import admin_pb2, types_pb2
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from synchronizer_server.core.events import DrainStarted
+from synchronizer_server.core.snapshot_series import SnapshotSchedule
 from synchronizer_server.core.snapshots import NO_DIRECTORY
 from synchronizer_server.leader import snapshotting
 from synchronizer_server.node.restore import choose, restore_snapshot
@@ -243,6 +244,31 @@ async def test_ending_run_answers_waiting_and_new_requests_with_its_last_round()
         fleet.engine.handle(DrainStarted())
         assert (await refusal(asked(fleet, "three"))).reason is Reason.SNAPSHOT_FAILED
         assert (await refusal(asked(fleet, "a b"))).reason is Reason.MALFORMED
+
+
+async def test_snapshots_come_unasked_if_they_fit_and_only_requested_ones_stay(monkeypatch) -> None:
+    monkeypatch.setattr(snapshotting, "_POLL_S", 0.001)
+    monkeypatch.setattr(SnapshotSchedule, "is_due", lambda *_: is_due)
+    monkeypatch.setattr(DiskSnapshots, "count_fitting", lambda *_: num_fitting)
+    is_due, num_fitting = False, 0
+    settings = make_settings(quorum=1, grace=False, snapshot_every=-1)
+    async with serving(settings=settings) as fleet:
+        (a,) = await fleet.seeded("a")
+        requested, cut = await begin(fleet, a)
+        await returns(a, cut)
+        await over(fleet)
+        is_due = True
+        await until(lambda: fleet.engine.deps.warnings.counts[Reason.SNAPSHOT_FAILED])
+        assert not fleet.engine.core.snapshots.wanted
+        num_fitting = 1
+        for _ in range(2):
+            await until(lambda: fleet.engine.core.snapshots.wanted)
+            await a.turn()
+            await until(lambda: fleet.engine.core.snapshots.pending is not None)
+            await returns(a, fleet.engine.core.snapshots.cut)
+            newest = (await over(fleet)).complete
+        kept = {str(x.name): x.is_permanent for x in fleet.store.snapshots.complete()}
+        assert kept == {requested: True, newest: False}
 
 
 async def test_oldest_of_too_many_requests_fails_with_a_reason(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import errno
 import os
 from collections.abc import Iterator
@@ -10,10 +11,12 @@ from pathlib import Path
 
 import pytest
 
+from decoupled_diloco import machine
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.storage.snapshots import MANIFEST, SnapshotName
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core.records import RoundRecord
+from synchronizer_server.core.snapshot_series import MOST_KEPT
 from synchronizer_server.store import DiskStore, Manifest
 from tests.support.synchronizer.store_faults import Crash, failing, open_disk
 from tests.support.synchronizer.store_reopen import Reopen, reopening
@@ -124,6 +127,33 @@ def test_only_the_newest_complete_ones_are_kept(reopen: Reopen) -> None:
     assert names(store) == [name_of(record)]
 
 
+def test_a_series_spans_the_run_and_spares_permanent_ones(reopen: Reopen) -> None:
+    record = rounds(store := reopen(), begin(store), 1)
+    store.pin(store.cut())
+    store.snapshots.keep(dataclasses.replace(manifest_of(record), is_permanent=True), 0)
+    for _ in range(20):
+        snapshot(store, record := rounds(store, record, 1), keep=0)
+    first, *series = (name.global_step for name in names(store))
+    assert (first, len(series), series[-2:]) == (1, MOST_KEPT, [20, 21])
+    assert series[0] < 10
+
+
+def test_a_series_takes_a_quarter_of_the_disk(tmp_path: Path, monkeypatch) -> None:
+    record = begin(store := open_disk(tmp_path))
+    folder = tmp_path / "snapshots"
+
+    def used() -> int:
+        return sum(path.stat().st_size for path in folder.glob("*/*"))
+
+    snapshot(store, record := rounds(store, record, 4), keep=0)
+    disk = 20 * used()
+    monkeypatch.setattr(machine, "free_disk", lambda _: disk - used())
+    for _ in range(8):
+        snapshot(store, record := rounds(store, record, 1), keep=0)
+        assert used() <= disk / 4
+    assert len(names(store)) > 1
+
+
 def test_an_incomplete_one_replaces_nothing_and_is_gone_after_a_restart(reopen: Reopen) -> None:
     store = reopen()
     complete = rounds(store, begin(store), 3)
@@ -190,7 +220,7 @@ def test_without_hard_links_checkpoints_and_logs_are_copied(
     refuse_links(monkeypatch, code)
     name = snapshot(store, cut)
     copies = list((tmp_path / "snapshots" / str(name)).iterdir())
-    assert {path.suffix for path in copies} == {".json", ".checkpoint", ".entry"}
+    assert {path.suffix for path in copies} == {"", ".json", ".checkpoint", ".entry"}
     assert {path.stat().st_nlink for path in copies} == {1}
     rounds(store, cut, 40)
     assert_holds(store, rounds(store, restore_snapshot(store, name), 40))
