@@ -23,6 +23,7 @@ from decoupled_diloco.config.loading import CommandT, click_options
 from decoupled_diloco.errors import EXIT_OK, DilocoError, Reason, UsageError
 from decoupled_diloco.files import storage_errors
 from decoupled_diloco.recipe_choice import describe_defaults
+from decoupled_diloco.recipes import recipe_of_branch
 from decoupled_diloco.security.credentials import PLAINTEXT
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.telemetry.logs import LOG_FORMATS
@@ -279,12 +280,11 @@ def _begin(
         _keep_command(RunFiles(parent), flags)
         resolved = resolve_branch(flags, config, RunFiles(parent), run_id)
     else:
-        load = partial(
-            resolve, flags, os.environ, config, default_run_id=run_id, prefers_isoloco=True
-        )
+        load = partial(resolve, flags, os.environ, config, default_run_id=run_id)
         resolved = load()
         if snapshot is not None:
-            resolved = load(begun=begun_at(parent or resolved.fleet.value.snapshots, snapshot))
+            begun = begun_at(parent or resolved.fleet.value.snapshots, snapshot)
+            resolved = load(begun=recipe_of_branch(begun) if parent else begun)
     with new_run(run_dir or RUNS_FOLDER / resolved.run.value.run_id) as files:
         yield files, resolved
 

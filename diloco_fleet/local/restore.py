@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.recipes import recipe_of_branch
 from decoupled_diloco.storage import objects, presence
 from decoupled_diloco.storage.run_identity import new_uid, uid_at
 from decoupled_diloco.storage.snapshots import part_name
@@ -109,13 +110,7 @@ def branch_from(
         skip_data=skip_data,
         salt=new_uid(),
     )
-    summary = f"{result.describe()}. Its own snapshots go to {own}"
-    if run.branch_schedule == "auto":
-        summary += (
-            ". A learning-rate schedule counts the parent's steps unless it would be over; for a "
-            "fine-tuning, pass --branch-schedule own"
-        )
-    return summary
+    return f"{result.describe()}. Its own snapshots go to {own}"
 
 
 def resolve_branch(
@@ -125,6 +120,8 @@ def resolve_branch(
     unkept = _NOT_INHERITED | frozenset(READING if flags.get("data") else ())
     if not stored_fleet(parent.config).command:
         unkept |= {"data_length"}
+    if begun := recipe_of_branch(begun_in(parent)):
+        unkept |= {"recipe"}
     return resolve(
         flags,
         os.environ,
@@ -132,7 +129,7 @@ def resolve_branch(
         default_run_id=default_run_id,
         stored=parent.config,
         unkept=unkept,
-        begun=begun_in(parent),
+        begun=begun,
     )
 
 

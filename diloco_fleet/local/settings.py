@@ -44,7 +44,7 @@ from decoupled_diloco.recipe_choice import (
     is_interval_open,
     load_over_stored,
 )
-from decoupled_diloco.recipes import CLASSIC, LONG_INTERVAL, OF_RECIPES
+from decoupled_diloco.recipes import LONG_INTERVAL, OF_RECIPES
 from decoupled_diloco.settings import LENGTHS, RunSettings
 from decoupled_diloco.values.urls import Url
 from diloco_fleet.local.process import Restart
@@ -424,7 +424,6 @@ def resolve(
     file: Path | None,
     *,
     default_run_id: str,
-    prefers_isoloco: bool = False,
     stored: Path | None = None,
     unkept: frozenset[str] = frozenset(),
     begun: Mapping[str, Any] = MappingProxyType({}),
@@ -440,7 +439,6 @@ def resolve(
         environ: the environment.
         file: TOML file, or None.
         default_run_id: id of the run where none is given.
-        prefers_isoloco: whether a classic run takes IsoLoCo where it suits the shipped trainer.
         stored: the file of an existing run, for the settings that no other source gives.
         unkept: the settings that are not taken from that file.
         begun: the recipe of the store or snapshot that the run continues, and its known values.
@@ -458,10 +456,6 @@ def resolve(
     run = _load_run(sources, implied, replaced, begun)
     _refuse_trainer_json(run.value)
     trainer, notes = _load_trainer(run.value, sources)
-    if prefers_isoloco and not fleet.value.command and _suits_isoloco(run, trainer.value):
-        implied["outer_optimizer"] = "isoloco"
-        run = _load_run(sources, implied, replaced, begun)
-        notes = (*notes, 'run.outer_optimizer = "isoloco"  (for the shipped trainer)')
     _check_together(fleet, run.value)
     return Resolved(
         run=run,
@@ -552,17 +546,6 @@ def _implied_lengths(sources: _Sources, *, has_command: bool) -> dict[str, int]:
     if has_command:
         return {"epochs": 1}
     return {"total_global_steps": TrainSettings().total_global_steps}
-
-
-def _suits_isoloco(run: Loaded[RunSettings], trainer: TrainSettings) -> bool:
-    """Whether a classic run pre-trains on text with AdamW, and gives no outer optimizer or rate."""
-    names = ("outer_optimizer", "outer_learning_rate", "outer_momentum")
-    return (
-        run.value.recipe == CLASSIC
-        and all(run.origins[name] == "default" for name in names)
-        and trainer.inner_optimizer == "adamw"
-        and not (trainer.init_from or preset_named(trainer.preset).patches_per_side)
-    )
 
 
 def resolve_resumed(

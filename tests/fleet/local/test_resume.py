@@ -21,7 +21,7 @@ def changes(tmp_path):
 
     def changes(text, flags=(), environ=(), **first):
         stored, file = tmp_path / "config.toml", tmp_path / "change.toml"
-        before = resolve(FIRST | first, {}, None, default_run_id="a", prefers_isoloco=True)
+        before = resolve(FIRST | first, {}, None, default_run_id="a")
         stored.write_text(before.to_toml())
         file.write_text(text)
         old, new = flat(before), flat(resolve_resumed(dict(flags), dict(environ), file, stored))
