@@ -163,7 +163,7 @@ def main(*, global_steps: int, pause: float, keep: Path | None) -> None:
         folder.mkdir(exist_ok=True)
         address = f"--address=127.0.0.1:{free_ports(0)[0]}"
         command = (
-            *(*SYNCHRONIZER, "serve", address, "--num-learners=2"),
+            *(*SYNCHRONIZER, "serve", address, "--num-learners=2", "--recipe=classic"),
             *("--num-fragments=4", "--sync-interval=8", f"--total-global-steps={global_steps}"),
             *(f"--store={folder / 'store'}", f"--journal={folder / 'synchronizer.jsonl'}"),
         )

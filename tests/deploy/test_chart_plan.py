@@ -136,7 +136,8 @@ def test_70b_on_two_sites_of_512_gpus_keeps_its_pace_and_passes_the_checks(plan)
 
 def test_sites_with_several_learners_get_relays_that_can_stand_in_for_each_other(plan):
     printed = plan(
-        "--params 8e9 --chips 80 -M 5 -K 2 -H 24 --step 4s --codec bf16 --sites 2 --json"
+        "--params 8e9 --chips 80 -M 5 -K 2 -H 24 --step 4s --recipe classic --sites 2 --json"
+        " --codec bf16"
     )
     assert "warning" not in printed.err
     site = json.loads(printed.out)["sizing"]["site"]
@@ -178,8 +179,8 @@ def test_a_short_h_comes_with_its_fragments_and_with_recovery_from_checkpoints(p
     plan("--params 100M --chips 8 -M 8 -K 1 --duration 5min --total-tokens 9B")
     resources = release()
     settings = find(resources, "ConfigMap", "run")["data"]
-    names = ("RECIPE", "SYNC_INTERVAL", "NUM_FRAGMENTS")
-    assert [settings[f"DILOCO_{x}"] for x in names] == ["fast", "4", "4"]
+    run = resolve({}, settings, None, default_run_id="run").run.value
+    assert (run.recipe, run.sync_interval, run.num_fragments) == ("auto", 4, 4)
     [learner] = of_kind(resources, "Job")[-1]["spec"]["template"]["spec"]["containers"]
     assert {"name": "DILOCO_RECOVER", "value": "checkpoint"} in learner["env"]
 

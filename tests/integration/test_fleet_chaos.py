@@ -86,7 +86,7 @@ def test_a_scenario_injects_heals_and_judges(
     assert done.returncode == 0, done.stdout + done.stderr
     result = json.loads((out / "chaos.json").read_text())
     assert (result["verdict"], result["recipe"]) == ("passed", "fast")
-    assert "recipe fast (as given)" in done.stdout
+    assert "recipe fast: " in done.stdout
     struck = {strike["fault"]: strike for strike in result["strikes"] if strike["on"] == ""}
     [donor] = [strike for strike in result["strikes"] if strike["on"] == "mid_recovery"]
     assert donor["targets"] in ([["learner-0"]], [["learner-2"]])

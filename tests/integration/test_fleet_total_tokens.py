@@ -20,7 +20,7 @@ assert island.settings.recipe == "fast"
 
 @pytest.mark.integration
 def test_the_shipped_trainer_decays_to_the_last_token_and_replays(tmp_path):
-    flags = "--learners 2 --total-tokens 16k --weighting tokens --preset micro --pace 0.05"
+    flags = "--learners 2 --total-tokens 16k --preset micro --pace 0.05"
     with closing(Fleet(tmp_path, *flags.split(), "--slow-learner=1:0.5", "--tape=full")) as fleet:
         assert fleet.wait() == 0, fleet.text()
         assert fleet.files.model.is_dir()

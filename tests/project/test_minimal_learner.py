@@ -91,7 +91,7 @@ async def test_it_trains_beside_a_real_learner_under_the_default_recipe(
         for join in (pair.join_minimal, pair.join_real)[:: 1 if seeds else -1]:
             await join()
         settings = pair.real.settings
-        assert (settings.recipe, settings.codec_up, settings.codec_down) == ("fast", "int4", "int4")
+        assert (settings.recipe, settings.codec_up, settings.codec_down) == ("auto", "int4", "int4")
         before = pair.loss()
         await pair.take_rounds(6 * NUM_FRAGMENTS)
         known = pair.hub.engine.core.state.roster.find("minimal")

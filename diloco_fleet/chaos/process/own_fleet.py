@@ -9,7 +9,6 @@ thread. `OwnFleet.drain` shuts the fleet down in order, so that its metrics are 
 from __future__ import annotations
 
 import os
-import re
 import tempfile
 import threading
 import time
@@ -158,8 +157,7 @@ class OwnFleet:
         with new_run(root) as files:
             self.files = files
             self.resolved = with_corpus(files, resolved)
-            # A scenario has no flags, so the remedy names its key.
-            echo(re.sub(r"--recipe (\w+)", r'recipe = "\1" in [fleet.run]', resolved.recipe))
+            echo(resolved.recipe)
             for note in self.resolved.notes:
                 echo(note)
             self.plan = make_plan(self.resolved, files, {**os.environ, **faults(files)})

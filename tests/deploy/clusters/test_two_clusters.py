@@ -138,6 +138,7 @@ with Learner(model, optimizer, tokens_per_step=1) as learner:
 ROUTED = {
     "command": ["python", "-c", WIDE_MODEL],
     "run": {
+        "recipe": "classic",  # Flattening would add traffic between the shards.
         "num_fragments": 3,
         "sync_interval": 3,
         "quorum": 2,

@@ -60,7 +60,7 @@ def test_attached_fleet_keeps_running_after_faults(
     with hold_run(files), AttachedInjector(files) as injector:
         assert injector.names() == set(NAMES)
         assert injector.sync_interval() == 6
-        assert injector.recipe() == "classic"
+        assert injector.recipe() == "auto"
         injector.begin(Begin(number=0, fault=KILL, groups=(("learner-1",),)))
         assert children["learner-1"].wait(60) == -signal.SIGKILL
         sample = injector.look()

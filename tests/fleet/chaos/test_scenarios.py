@@ -65,9 +65,10 @@ def test_shipped_scenarios_can_be_run(name: str, short: bool) -> None:
     assert (run.recipe, run.outer_optimizer) == (usual.recipe, usual.outer_optimizer)
 
 
-def test_an_own_scenario_that_gives_an_interval_and_no_recipe_is_classic() -> None:
+def test_an_own_scenario_that_gives_an_interval_keeps_the_other_defaults() -> None:
     shape = parse(GOOD + "[fleet.run]\nsync_interval = 8\n").fleet
-    assert resolve_shape(shape, "test", {}).run.value.recipe == "classic"
+    run = resolve_shape(shape, "test", {}).run.value
+    assert (run.recipe, run.codec_up, run.num_fragments) == ("auto", "int4", 8)
 
 
 def test_a_variable_selects_the_recipe_of_a_shipped_scenario() -> None:

@@ -75,6 +75,7 @@ def small_settings(**changes: object) -> RunSettings:
         "num_fragments": 4,
         "sync_interval": 8,
         "overlap": 2,
+        "weighting": "paper",  # It depends on both of a push's counters.
         "heartbeat_interval_s": 0.5,
         "heartbeat_timeout_s": 2.0,
         "push_floor_s": 0.5,

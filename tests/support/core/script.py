@@ -23,7 +23,9 @@ ACTIONS = ("push", "merge", "persist")
 def settings(**changes: object) -> RunSettings:
     """Four fragments, H = 4: a round per inner step; three learners of 0.1 s per step."""
     values: dict[str, object] = {
-        "num_learners": 3, "num_fragments": 4, "sync_interval": 4, "overlap": 2, **changes,
+        "num_learners": 3, "num_fragments": 4, "sync_interval": 4, "overlap": 2,
+        "weighting": "paper",  # It shows both of a push's counters.
+        **changes,
     }  # fmt: skip
     return run_settings(**values)
 
