@@ -365,6 +365,8 @@ class Participant(ABC):
         if not self._has_checked_leases and self._position.is_fed_by_loader:
             self._check_leases()
         session = self._root
+        if self._position.has_new_data:
+            session.exchange.claim_fine_tuning()
         loaders = combine_ranks(session.exchange.core.local_step + 1, notes)
         session.step(*step, self._probe.signals(loaders))
 

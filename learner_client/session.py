@@ -172,8 +172,9 @@ class Session:
                 "model; to train again, start a new run with an empty store"
             )
         # Every learner looks, because the first round may do without any one of them.
-        if self.grant.settings.recipe == AUTO_RECIPE and not self.grant.global_step:
-            self.exchange.is_fine_tuning = self._is_pretrained()
+        is_open = self.grant.settings.recipe == AUTO_RECIPE and not self.grant.global_step
+        if is_open and self._is_pretrained():
+            self.exchange.claim_fine_tuning()
         self._stepped_at = time.perf_counter()
         self._is_training = True
         self._monitor.journal.on_join(self.exchange)

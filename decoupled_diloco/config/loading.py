@@ -112,8 +112,7 @@ def load_settings(
     """Resolves the settings of one dataclass.
 
     Args:
-        cls: frozen dataclass to fill; it checks its own values in ``__post_init__``. Its optional
-            ``defaults_given`` maps the given values to the defaults that follow from them.
+        cls: frozen dataclass to fill; it checks its own values in ``__post_init__``.
         flags: parameters of the command line by name. None and an empty tuple mean "not given";
             names that are no settings of ``cls`` are left to the caller.
         environ: the environment, usually ``os.environ``.
@@ -156,11 +155,14 @@ def load_settings(
         else:
             origins[name] = "default"
             values[name] = defaults.get(name, setting.default)
-    if hasattr(cls, "defaults_given"):
-        decided = {k: v for k, v in values.items() if origins[k] != "default" or k in defaults}
-        values |= cls.defaults_given(decided) | decided  # type: ignore[attr-defined]
-    value = _construct(cls, values, origins, prefix)
+    decided = {k: v for k, v in values.items() if origins[k] != "default" or k in defaults}
+    value = _construct(cls, values | _implied(cls, decided) | decided, origins, prefix)
     return Loaded(value=value, origins=MappingProxyType(origins), section=section)
+
+
+def _implied(cls: type[Any], decided: Mapping[str, object]) -> dict[str, object]:
+    """Returns the defaults that follow from given settings, by an optional ``defaults_given``."""
+    return cls.defaults_given(decided) if hasattr(cls, "defaults_given") else {}
 
 
 def _construct(

@@ -3,7 +3,8 @@
 isort:skip_file
 A model's persistent buffers, such as BatchNorm statistics. The run keeps one set at a time, as
 a safetensors payload. It is one learner's, except that the buffers which the payload's metadata
-lists under "merged" become the mean over all learners.
+lists under "merged" become the mean over all learners. The metadata's "export" replaces
+JoinRequest.export_names_json, and adds the tokenizer.
 """
 
 from collections import abc as _abc

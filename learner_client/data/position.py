@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from learner_client.data.cursor import Cursor, LeasedCursor
 from learner_client.data.loaded import LoadedPosition
+from learner_client.data.novelty import has_only_new_data
 from learner_client.data.record import EncodedPosition, LoaderPosition, Record, RecordEncoder
 from learner_client.private_names import Warn, log_warning
 
@@ -39,11 +40,14 @@ class DataPosition(LoadedPosition):
 
     Attributes:
         encoded: the record as of the last inner step.
+        has_new_data: whether a branch's first step read only data that its parent has not; None
+            before that step, and in any other run.
     """
 
     def __init__(self, warn: Warn = log_warning) -> None:
         super().__init__(warn)
         self.encoded = EncodedPosition()
+        self.has_new_data: bool | None = None
         self._warn = warn
         self._encoder = RecordEncoder()
         self._loaders: RecordedLoaders | None = None
@@ -119,6 +123,8 @@ class DataPosition(LoadedPosition):
             positions = [] if joined.is_leased else self._list_positions()
             counts = self.sources.to_record()
             record = Record(positions, counts, self.trainer, joined.run_uid, joined.shard)
+            if self.has_new_data is None and self.is_inherited:
+                self.has_new_data = has_only_new_data(record, self.loaded_record)
         else:
             record = self.loaded_record._replace(positions=self._list_positions())
         self.encoded = self._encoder.encode(record)

@@ -461,10 +461,14 @@ def combine_checksums(files: int, mixing: int) -> int:
     return (mixing + 1) * _CHECKSUM_RANGE + files
 
 
+def files_of(contents: int) -> int:
+    """Returns the part of ``contents`` that covers the files; see `combine_checksums`."""
+    return contents % _CHECKSUM_RANGE
+
+
 def _is_same_source(count: SourceCount, meter: SourceMeter) -> bool:
     are_known = count.contents and meter.contents
-    # The low 32 bits cover the files; see `combine_checksums`.
-    has_same_files = count.contents % _CHECKSUM_RANGE == meter.contents % _CHECKSUM_RANGE
+    has_same_files = files_of(count.contents) == files_of(meter.contents)
     return count.name == meter.name and (has_same_files or not are_known)
 
 

@@ -83,7 +83,6 @@ class Exchange:
         self.layout: Layout | None = None
         self.run_progress = RunProgress()
         self.is_fine_tuning = False
-        """Whether this learner's weights or data show that; the leader decides."""
         self._has_own_schedule = False
         """The run's progress as of the newest applied update."""
         self.prefixes = NO_PREFIXES
@@ -171,6 +170,10 @@ class Exchange:
         with self._lock:
             self._final_global_step = global_step
             self._renew_progress()
+
+    def claim_fine_tuning(self) -> None:
+        """Has the reports state that the weights look trained, or that a branch's data is new."""
+        self.is_fine_tuning = True
 
     def on_schedule_decided(self, *, is_own: bool) -> None:
         """Records whether the leader takes this branch's data for new."""

@@ -48,7 +48,8 @@ def train(replica, model, sources):
     options = {"optimizer": optimizer, "scheduler": scheduler, "tokens_per_step": 1}
     with replica.learner(model, "a", **options) as learner:
         goal = learner.global_step + NUM_ROUNDS
-        batches = FleetBatchSampler(learner, sources, 4) if sources else iter(int, 1)
+        is_leased = isinstance(sources, dict)
+        batches = FleetBatchSampler(learner, sources, 4) if is_leased else learner.batches(sources)
         shares = []
         for _ in batches:
             shares.append(learner.progress)
@@ -62,8 +63,8 @@ def train(replica, model, sources):
 
 
 @contextlib.asynccontextmanager
-async def trained(store, model, sources=None, *, num_shards=1, **values):
-    mode = "leases" if sources else "shards"
+async def trained(store, model, sources=range(999), *, num_shards=1, **values):
+    mode = "leases" if isinstance(sources, dict) else "shards"
     run = settings(store.name, data_mode=mode, total_global_steps=10**6, **values)
     async with running(store, num_shards, run, snapshots=store.with_suffix(".snapshots")) as hub:
         hub.share, hub.schedule_start = await asyncio.to_thread(train, hub, model, sources)
@@ -150,6 +151,15 @@ async def test_a_branch_is_a_fine_tuning_if_all_its_data_is_new(
             assert (flatten.called, hub.is_fine_tuning) == (not is_new, is_new)
             assert hub.schedule_start == name.global_step * has_own_schedule
             assert (hub.share == 0) == (has_own_schedule and not is_restarted)
+
+
+@pytest.mark.parametrize(("length", "is_new"), [(999, False), (500, True)])
+async def test_a_branch_also_judges_data_that_is_not_leased(length, is_new, tmp_path, flatten):
+    async with trained(tmp_path / "main", make_model(), range(999)) as parent:
+        name = await begin_branch(parent, tmp_path / "branch")
+    flatten.reset_mock()
+    async with trained(tmp_path / "branch", make_model(), range(length)) as hub:
+        assert (flatten.called, hub.schedule_start) == (not is_new, name.global_step * is_new)
 
 
 async def test_a_branch_on_the_data_of_a_fine_tuning_continues_it(tmp_path, flatten):
