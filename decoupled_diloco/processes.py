@@ -42,6 +42,15 @@ def file_bytes(pid: int) -> int:
     return 0
 
 
+def written_bytes(root: int) -> int:
+    """Returns the bytes that a process and its descendants have written so far."""
+    total = 0
+    for pid in (root, *descendants(root)):
+        with suppress(psutil.Error, AttributeError):
+            total += psutil.Process(pid).io_counters().write_chars
+    return total
+
+
 def descendants(root: int) -> dict[int, int]:
     """Returns the parent of every descendant of a process, by pid; parents come first."""
     # psutil's own `children` compares start times, so it misses some while the clock is being set.

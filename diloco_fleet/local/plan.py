@@ -215,6 +215,7 @@ class _Planner:
             "learner_id": _learner_name(index),
             "recover": fleet.recover,  # A script has another default.
             "snapshots": self.snapshots,
+            "step_timeout_s": fleet.step_timeout_s,
             "stop_timeout_s": fleet.time_to_save_s,
         }
         if fleet.recover == "params":
@@ -222,8 +223,6 @@ class _Planner:
         else:
             values["checkpoints"] = fleet.checkpoints or self.files.checkpoints
             values["checkpoint_every_s"] = fleet.checkpoint_every_s
-        if fleet.step_timeout_s:
-            values["step_timeout_s"] = fleet.step_timeout_s
         if factor := fleet.slow_factors().get(index):
             values["slow"] = factor
         if fleet.sites:

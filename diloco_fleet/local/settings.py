@@ -59,6 +59,7 @@ from synchronizer_server.settings import ServerSettings
 COMMAND_ONLY: Final = ("integration", "gpus_per_learner", "directory", "evaluate_command")
 """Settings of the fleet that describe a user's command."""
 
+_HOUR_S: Final = 3600.0
 _EXIT_S: Final = 5.0
 """Time for a learner and its launcher to exit once the learner's stop timeout is over."""
 
@@ -142,12 +143,12 @@ class FleetSettings(LauncherSettings):
         "maximum delay before a restart, in seconds; the delay doubles up to this",
         bounds=(0.1, 86400.0),
     )
-    step_timeout_s: float | None = same_as(ClientSettings, "step_timeout_s", default=None)
+    step_timeout_s: float = same_as(ClientSettings, "step_timeout_s", default=_HOUR_S)
     stop_timeout_s: float | None = same_as(
         ClientSettings,
         "stop_timeout_s",
         default=None,
-        note="it extends drain_s if necessary; unset uses drain_s less 5 s",
+        note="it extends drain_s if necessary; unset uses drain_s, or longer while it writes",
     )
     redis: str | None = setting(
         None,
@@ -208,13 +209,12 @@ class FleetSettings(LauncherSettings):
     @property
     def time_to_save_s(self) -> float:
         """Seconds from SIGTERM until a learner ends itself, whether or not it has saved."""
-        if self.stop_timeout_s is not None:
-            return self.stop_timeout_s
-        return max(self.drain_s - _EXIT_S, self.drain_s / 2)
+        # By default the supervisor decides, as it sees whether a checkpoint is being written.
+        return _HOUR_S if self.stop_timeout_s is None else self.stop_timeout_s
 
     @property
     def time_to_kill_s(self) -> float:
-        """Seconds from SIGTERM until the supervisor sends SIGKILL."""
+        """Seconds from SIGTERM until the supervisor kills a process that writes no large file."""
         if self.stop_timeout_s is None:
             return self.drain_s
         return max(self.drain_s, self.stop_timeout_s + _EXIT_S)

@@ -25,7 +25,7 @@ from decoupled_diloco.errors import (
     DilocoError,
     Reason,
 )
-from decoupled_diloco.processes import file_bytes
+from decoupled_diloco.processes import file_bytes, written_bytes
 from diloco_fleet.local.journal import FleetJournal
 from diloco_fleet.local.plan import Plan
 from diloco_fleet.local.process import Process, ProcessSpec, RestartPolicy, State, describe_exit
@@ -60,15 +60,15 @@ class Stage:
         choose: returns the processes; called when the stage begins.
         escalation: the steps to take, in order.
         exempt: returns whether a process may take as long as it needs.
-        awaits_files: whether a step's time begins again while the processes read or write large
-            files, as for an export or the last check of a store.
+        count_bytes: returns the bytes that a process has moved. A step's time begins again while
+            that rises fast, as for a checkpoint, an export or the last check of a store.
         show: receives a message about processes that took too long.
     """
 
     choose: Callable[[], Sequence[Process]]
     escalation: list[Step]
     exempt: Callable[[Process], bool] = lambda _: False
-    awaits_files: bool = True
+    count_bytes: Callable[[int], int] = file_bytes
     show: Callable[[str], None] = field(kw_only=True)
     _bound_s: float = 0.0
     _file_bytes: dict[str, int] = field(default_factory=dict)
@@ -92,8 +92,7 @@ class Stage:
     def _working(self) -> list[str]:
         """Returns the processes that have moved many bytes since the last call."""
         before = self._file_bytes
-        running = self._processes if self.awaits_files else ()
-        self._file_bytes = {x.name: file_bytes(x.pid) for x in running if x.pid is not None}
+        self._file_bytes = {x.name: self.count_bytes(x.pid) for x in self._processes if x.pid}
         return [
             name
             for name, count in self._file_bytes.items()
@@ -445,8 +444,8 @@ class Supervisor:
         script_s = self._bounds.finish_s if is_awaited else self._bounds.drain_s
         stage = partial(Stage, show=partial(self._journal.record, "late"))
         self._stages = [
-            # A script that ignores the stop would read its data for ever.
-            stage(lambda: self._learners, learners, exempt, awaits_files=False),
+            # A script that ignores the stop would read its data for ever, so only writes count.
+            stage(lambda: self._learners, learners, exempt, written_bytes),
             stage(lambda: self._evaluators, evaluator),
             lambda _: not (is_trained and self._scripts) or self._announce_end(),
             stage(lambda: self._scripts, script or terminate_then_kill(script_s)),

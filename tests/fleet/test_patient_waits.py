@@ -30,17 +30,13 @@ def test_snapshot_waits_while_files_are_written_unless_it_has_a_timeout(
     assert clock.monotonic() == ends_at
 
 
-@pytest.mark.parametrize(("awaits_files", "killed_at"), [(True, 120), (False, 30)])
-def test_process_is_killed_only_once_its_large_files_stand_still(
-    monkeypatch, awaits_files, killed_at
-):
+@pytest.mark.parametrize(("bytes_per_s", "killed_at"), [(10**8, 120), (10**5, 30)])
+def test_process_is_killed_only_once_its_large_files_stand_still(bytes_per_s, killed_at):
     signals = []
     process = SimpleNamespace(name="shard-0", pid=1, ended=False, stop=signals.append)
-    stage = supervisor.Stage(
-        lambda: [process], supervisor.terminate_then_kill(30), awaits_files=awaits_files, show=print
-    )
+    stage = supervisor.Stage(lambda: [process], supervisor.terminate_then_kill(30), show=print)
     for now in itertools.count():
-        monkeypatch.setattr(supervisor, "file_bytes", lambda _, now=now: min(now, 90) * 10**8)
+        stage.count_bytes = lambda _, now=now: min(now, 90) * bytes_per_s
         stage(now)
         if signal.SIGKILL in signals:
             break

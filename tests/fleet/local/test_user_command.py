@@ -117,7 +117,7 @@ def test_a_script_keeps_its_state_in_the_run_directory_by_default(plans, tmp_pat
     run("--name", "a", "--", PYTHON)
     seen, files = read_environment(plans[0].learners[0].environment), RunFiles(tmp_path / "runs/a")
     assert (seen.checkpoints, seen.snapshots) == (files.checkpoints, files.snapshots)
-    assert (seen.checkpoint_every_s, seen.step_timeout_s, seen.stop_timeout_s) == (60, 0, 25)
+    assert (seen.checkpoint_every_s, seen.step_timeout_s, seen.stop_timeout_s) == (60, 3600, 3600)
     run("--resume", "--name", "a", "--recover", "params")
     assert read_environment(plans[1].learners[0].environment).checkpoints is None
 
