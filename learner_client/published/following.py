@@ -44,6 +44,7 @@ _LOG = logging.getLogger(__name__)
 
 _NAME: Final = "evaluator"
 _POLL_S: Final = 0.2
+_ASK_S: Final = 5.0
 _AFTER_STOP_S: Final = 5.0
 """For how long a process that was asked to stop still waits for the synchronizer."""
 _AFTER_END_S: Final = 60.0
@@ -78,6 +79,7 @@ class Follower:
         self._stop = stop
         self._scratch = scratch
         self._has_stopped = False
+        self._ask_at = 0.0
         self._dropped_names: set[str] = set()
         self._away_since: float | None = None
         self._buffers: BufferSet | None = None
@@ -109,6 +111,8 @@ class Follower:
                 is_final = self._catch_up() and self._has_ended_without_length()
             elif self._following.done():
                 self._following.result()
+            elif self._have_passes_ended():
+                is_final = self._catch_up()
             if (newest := self._newest) is not None and is_final:
                 newest = replace(newest, is_final=True)
             if newest is not None and is_due(newest):
@@ -190,6 +194,16 @@ class Follower:
         """Whether ``diloco run`` has announced the end of a run whose leader knows of none."""
         path = os.environ.get(TRAINED_VARIABLE, "")
         return os.path.isfile(path) and not settings_from_proto(self._run.settings).has_end
+
+    def _have_passes_ended(self) -> bool:
+        """Whether a run of ``epochs`` is complete. No update says so, so this asks now and then."""
+        if self._newest is None or time.monotonic() < self._ask_at:
+            return False
+        self._ask_at = time.monotonic() + _ASK_S
+        if not settings_from_proto(self._run.settings).epochs:
+            return False
+        status = self._try(self._retried(GrpcTransport.get_status), "the run's state is unknown")
+        return status is not None and status.state == "complete"
 
     def _catch_up(self) -> bool:
         """Waits for updates as long as they keep arriving. Returns whether it has them all."""

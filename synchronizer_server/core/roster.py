@@ -63,6 +63,11 @@ class LearnerState(StrEnum):
     DRAINED = "drained"
 
     @property
+    def is_present(self) -> bool:
+        """True if it trains, or is about to."""
+        return self in {LearnerState.EXPECTED, LearnerState.JOINED, LearnerState.LIVE}
+
+    @property
     def has_left(self) -> bool:
         """True if it left cleanly. This incarnation sends nothing more and is not awaited."""
         return self in {LearnerState.LEFT, LearnerState.DRAINED}

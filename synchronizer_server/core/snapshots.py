@@ -22,7 +22,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-from decoupled_diloco.values.endings import SCRIPT_ENDED
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.effects import BeginSnapshot, EndSnapshot, KeepSnapshot
@@ -30,7 +29,6 @@ from synchronizer_server.core.roster import Learner, LearnerState
 from synchronizer_server.core.state import CoreState
 
 _LONGEST_FACTOR = 4.0
-_PRESENT = frozenset({LearnerState.EXPECTED, LearnerState.JOINED, LearnerState.LIVE})
 
 NO_DIRECTORY = "it has no checkpoint directory"
 """Why a learner that joined without a checkpoint directory is left out of snapshots."""
@@ -92,8 +90,6 @@ class Snapshots:
         self._has_tried = False
         """Whether a snapshot has begun since the last round, and no operator has asked again."""
         self._is_final_due = False
-        self._has_script_ended = False
-        """Whether the last learner to leave did so because its script had ended."""
         self._longest_s: float | None = None
         self._next_due = self._due_after(state.committed)
 
@@ -110,10 +106,6 @@ class Snapshots:
         if self.pending is None and not state.finished and (due or self.wanted):
             self._begin(state.roster.live(), now)
 
-    def on_left(self, reason: str) -> None:
-        """Notes why a learner has left."""
-        self._has_script_ended = reason == SCRIPT_ENDED
-
     @property
     def is_at_rest(self) -> bool:
         """Whether the training is over, because the run is complete or its learners have left."""
@@ -121,7 +113,7 @@ class Snapshots:
         if not state.committed:
             return False
         states = {x.state for x in state.roster}
-        have_left = LearnerState.LEFT in states and not states & _PRESENT
+        have_left = LearnerState.LEFT in states and not any(x.is_present for x in states)
         return state.finished or (have_left and all(x.collecting for x in state.rounds))
 
     def _begin_at_rest(self, now: float) -> None:
@@ -130,7 +122,8 @@ class Snapshots:
         An automatic snapshot waits until no learner is live, so that it includes their buffers.
         """
         state = self._state
-        has_ended = state.finished or (self._has_script_ended and not state.settings.has_end)
+        has_script_ended = state.script_ended_at is not None and not state.settings.has_end
+        has_ended = state.finished or has_script_ended
         is_due = self.wanted or (self._is_final_due and has_ended and not state.roster.live())
         if is_due and self.pending is None and not self._has_tried and self.is_at_rest:
             self._begin((), now)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
+from typing import Final
 
 from decoupled_diloco.protocol import TIMEOUTS_BETWEEN_PROBES
 from decoupled_diloco.settings import RunSettings
@@ -24,6 +25,9 @@ from synchronizer_server.core.quarantine import Quarantine
 from synchronizer_server.core.records import AccountRecord, DrainRecord, Extensions
 from synchronizer_server.core.roster import Roster
 from synchronizer_server.core.rounds import Round
+
+_BETWEEN_STAGES_S: Final = 30.0
+"""A script that has left may join again within this time without the run counting as complete."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -135,6 +139,7 @@ class CoreState:
         roll_backs: pending rollbacks by fragment.
         draining: True once no new round may open.
         complete: the last round is published, or the drain is done.
+        script_ended_at: when the last learner left, if its script had ended; otherwise None.
         first_step: t of the first round that this synchronizer opens.
         started: True once that round has opened.
         knows_members: True if the membership store listed the live learners at the start.
@@ -177,6 +182,7 @@ class CoreState:
     roll_backs: dict[int, RollBackOrder] = field(default_factory=dict)
     draining: bool = False
     complete: bool = False
+    script_ended_at: float | None = None
     first_step: int = 1
     started: bool = False
     knows_members: bool = False
@@ -196,6 +202,16 @@ class CoreState:
     def finished(self) -> bool:
         """True once the last round of the run is published."""
         return self.seeded and self.last_step is not None and self.committed >= self.last_step
+
+    def have_passes_ended(self, now: float) -> bool:
+        """Whether a run of ``epochs`` is complete, because its scripts have ended.
+
+        Unlike `finished`, it is undone by a later join, as of a script with a further stage.
+        """
+        if not self.settings.epochs or self.script_ended_at is None or not self.committed:
+            return False
+        is_anyone_present = any(learner.state.is_present for learner in self.roster)
+        return not is_anyone_present and now >= self.script_ended_at + _BETWEEN_STAGES_S
 
     @property
     def last_step(self) -> int | None:

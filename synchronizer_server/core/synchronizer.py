@@ -16,6 +16,7 @@ import math
 
 from decoupled_diloco.errors import Reason
 from decoupled_diloco.settings import RunSettings
+from decoupled_diloco.values.endings import SCRIPT_ENDED
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.data.dispatch import DataDispatcher
@@ -372,7 +373,7 @@ class SynchronizerCore:
         self.state.roster.move(learner, state)
         if state.has_left:
             self._data.on_left(learner, self.state.now)
-            self.snapshots.on_left(reason)
+            self.state.script_ended_at = self.state.now if reason == SCRIPT_ENDED else None
         self._drop_out(learner, reason)
 
     def _expire_silent(self, now: float) -> None:

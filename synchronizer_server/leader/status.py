@@ -154,7 +154,7 @@ def state_name(engine: Engine) -> str:
     state = engine.core.state
     if state.draining:
         return "draining"
-    if state.complete:
+    if state.complete or state.have_passes_ended(engine.deps.clock()):
         return "complete"
     if state.seeded:
         return "running"

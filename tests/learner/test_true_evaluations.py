@@ -112,6 +112,18 @@ def test_a_run_without_a_length_has_a_final_copy_once_it_is_trained(
         assert [copy.is_final for copy in copies] == expected
 
 
+def test_a_run_of_passes_has_a_final_copy_once_its_leader_says_so(monkeypatch):
+    monkeypatch.setattr("learner_client.published.following._ASK_S", 0.0)
+    with (
+        seeded_hub(new_model(), epochs=1) as fleet,
+        Evaluator(new_model(), address=fleet.address) as evaluator,
+    ):
+        copies = iter(evaluator)
+        assert not next(copies).is_final
+        monkeypatch.setattr("synchronizer_server.leader.status.state_name", lambda _: "complete")
+        assert [copy.is_final for copy in copies] == [True]
+
+
 def on_base(seed, dtype=torch.bfloat16):
     model = new_model(seed)
     model[0].bfloat16().to(dtype).requires_grad_(False)

@@ -99,7 +99,7 @@ class _Cause(NamedTuple):
 
 def judge_leader(state: CoreState, seen: Observed) -> Verdict:
     """Returns the leader's verdict on its run."""
-    if state.finished:
+    if state.finished or state.have_passes_ended(seen.now):
         return Verdict(State.IDLE, "complete", _describe_end(state))
     if (cause := _store_cause(state, seen)) is not None:
         return _stalled(state, seen, cause)

@@ -253,6 +253,17 @@ def test_a_run_that_is_not_meant_to_merge_is_idle() -> None:
     assert judged(s)[:2] == (State.IDLE, "stopping")
 
 
+@pytest.mark.parametrize(("reason", "later"), [("done", "complete"), ("SIGTERM", "learners_left")])
+def test_a_run_of_passes_is_complete_while_its_scripts_have_ended(reason, later) -> None:
+    s = merging("a", epochs=1)
+    s.feed(ev.LearnerLeft(learner_id="a", incarnation=s.lives["a"], reason=reason))
+    assert judged(s)[:2] == (State.IDLE, "learners_left"), "a further stage may follow"
+    s.advance(31.0)
+    assert judged(s)[:2] == (State.IDLE, later)
+    s.up("a")
+    assert judged(s)[1] != "complete"
+
+
 def test_learners_that_leave_before_the_end_stall_the_run() -> None:
     s = merging("a", total_global_steps=1000)
     s.leave("a")
