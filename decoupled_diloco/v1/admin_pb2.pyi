@@ -269,7 +269,7 @@ class GetStatusResponse(_message.Message):
     num_tokens: _builtins.int
     """From a leader: tokens that all learners have trained. A branch counts its parent's too."""
     seconds_left: _builtins.float
-    """Time until total_tokens at the rate of the last few syncs. In a run without a length, until the
+    """Time until the end at the rate of the last few syncs. In a run without a length, until the
     slowest trainer reaches its limit. Absent while that is unknown.
     """
     is_fine_tuning: _builtins.bool

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 from dataclasses import replace
 
@@ -10,7 +9,7 @@ from decoupled_diloco.settings import RunSettings
 from diloco_fleet.admin.status import Layout, Snapshot
 from diloco_fleet.admin.target import Target
 from diloco_fleet.run_files import FleetFile
-from diloco_fleet.view.live import Eta, Scene, process_states
+from diloco_fleet.view.live import Scene, process_states
 from diloco_fleet.view.screen import Screen
 from diloco_fleet.view.warning_lines import WarningFeed
 
@@ -23,11 +22,6 @@ def describe_layout(layout: Layout, planned: RunSettings) -> str:
     )
     if layout.sync_interval == planned.sync_interval:
         return text
-    if planned.total_global_steps and layout.num_fragments < layout.sync_interval:
-        return (
-            f"{text}; with so few fragments, H = {planned.sync_interval} would shorten a run that "
-            "counts global steps, so give --total-tokens instead to keep that H"
-        )
     return f"{text} instead of {planned.sync_interval}; the synchronizer's log says why"
 
 
@@ -42,7 +36,6 @@ class Director:
     def __init__(self, target: Target, supervised: Callable[[], FleetFile | None]) -> None:
         self._target = target
         self._supervised = supervised
-        self._eta = Eta()
         self._warnings = WarningFeed()
 
     def show(self, snapshot: Snapshot, screen: Screen) -> None:
@@ -56,14 +49,12 @@ class Director:
         named = self._target.named
         status = snapshot.status
         fleet = self._supervised()
-        phase = fleet.state if fleet else ""
         return Scene(
             run_id=fleet.run_id if fleet else status.run_id if status else "",
             address=named(self._target.address),
-            phase=phase,
+            phase=fleet.state if fleet else "",
             status=status,
             away_s=snapshot.away_s,
-            eta_s=self._eta.of(time.monotonic(), status, phase=phase, away_s=snapshot.away_s),
             processes=process_states(fleet) if fleet else {},
             synchronizers=[replace(x, address=named(x.address)) for x in snapshot.synchronizers],
             pages=fleet.pages if fleet else (),

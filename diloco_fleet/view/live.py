@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
@@ -21,7 +20,6 @@ from diloco_fleet.view.curve_lines import split_curves
 from diloco_fleet.view.learner_table import LearnerTable, literal, natural, size
 from diloco_fleet.view.warning_lines import warning_lines
 
-_ETA_WINDOW_S: Final = 60.0
 _ASKING: Final = ("collecting", "suspended", "grace")
 """Round states in which more learners may be pulled, so the target is at least the quorum."""
 _RUNNING: Final = ("", "running")
@@ -46,7 +44,6 @@ class Scene:
         phase: the supervisor's phase; empty if unknown.
         status: the synchronizer's last answer; None before the first.
         away_s: how long the synchronizer has not answered; 0 while it does.
-        eta_s: estimated seconds to the last global step; None while unknown.
         processes: state of every process as the supervisor sees it, with its restarts.
         synchronizers: every synchronizer as it last answered.
         pages: URL of each synchronizer's status page.
@@ -57,7 +54,6 @@ class Scene:
     phase: str = ""
     status: admin_pb2.GetStatusResponse | None = None
     away_s: float = 0.0
-    eta_s: float | None = None
     processes: Mapping[str, tuple[str, int]] | None = None
     synchronizers: Sequence[Seen] = ()
     pages: Sequence[str] = ()
@@ -67,49 +63,14 @@ class Scene:
         """Whether a synchronizer that answered before has unexpectedly stopped answering."""
         return self.status is not None and self.away_s > 0.0 and self.phase in _RUNNING
 
-
-class Eta:
-    """Estimates the time to the last global step from the pace of the last minute."""
-
-    def __init__(self) -> None:
-        self._seen: deque[tuple[float, int]] = deque()
-
-    def of(
-        self,
-        now: float,
-        status: admin_pb2.GetStatusResponse | None,
-        *,
-        phase: str = "",
-        away_s: float = 0.0,
-    ) -> float | None:
-        """Returns the remaining seconds. While the run is not advancing, resets and returns None.
-
-        Args:
-            now: monotonic, seconds.
-            status: the synchronizer's last answer.
-            phase: the supervisor's phase; empty if unknown.
-            away_s: how long the synchronizer has not answered.
-        """
-        moving = phase in _RUNNING and away_s == 0.0
-        if status is None or not moving or status.state in ("draining", "complete"):
-            self._seen.clear()
-            return None
-        if status.HasField("seconds_left"):
-            return status.seconds_left
-        return self.estimate(now, status.global_step, status.total_global_steps)
-
-    def estimate(self, now: float, global_step: int, total: int) -> float | None:
-        """Returns the remaining seconds; None for an endless run or before any progress."""
-        if self._seen and global_step < self._seen[-1][1]:
-            self._seen.clear()
-        self._seen.append((now, global_step))
-        while now - self._seen[0][0] > _ETA_WINDOW_S and len(self._seen) > 2:
-            self._seen.popleft()
-        since_s = now - self._seen[0][0]
-        num_steps = global_step - self._seen[0][1]
-        if not total or num_steps <= 0 or since_s <= 0.0:
-            return None
-        return max(total - global_step, 0) * since_s / num_steps
+    @property
+    def time_left(self) -> str:
+        """The leader's estimate; empty without one, and while the run is not advancing."""
+        status = self.status
+        is_moving = self.phase in _RUNNING and self.away_s == 0.0
+        if status is None or not is_moving or status.state != "running":
+            return ""
+        return f"about {duration(status.seconds_left)} to go" if status.seconds_left else ""
 
 
 def render(scene: Scene) -> RenderableType:
@@ -118,7 +79,7 @@ def render(scene: Scene) -> RenderableType:
     if status is None:
         waiting = Text("waiting for the synchronizer to answer", style="dim")
         return Group(_headline(scene), waiting, process_table(scene.processes or {}))
-    parts: list[RenderableType] = [_headline(scene), _progress(status, scene.eta_s)]
+    parts: list[RenderableType] = [_headline(scene), _progress(status, scene.time_left)]
     # An old answer says nothing about the present.
     if status.HasField("health") and not scene.missed:
         parts.append(render_health(status.health))
@@ -261,7 +222,7 @@ def process_table(processes: Mapping[str, tuple[str, int]]) -> Table:
     return table
 
 
-def _progress(status: admin_pb2.GetStatusResponse, eta_s: float | None) -> RenderableType:
+def _progress(status: admin_pb2.GetStatusResponse, remaining: str) -> RenderableType:
     total = status.total_global_steps
     counts = f"global step {status.global_step}" + (f" / {total}" if total else "")
     done = status.global_step
@@ -269,7 +230,6 @@ def _progress(status: admin_pb2.GetStatusResponse, eta_s: float | None) -> Rende
         counts += f"   {tokens}"
         done = status.num_tokens
         total = status.total_tokens
-    remaining = "" if eta_s is None else f"about {duration(eta_s)} to go"
     if not total:
         return Text(f"{counts}   {remaining}".rstrip())
     row = Table.grid(padding=(0, 1))

@@ -109,19 +109,18 @@ def progress_line(scene: Scene) -> str:
     shown = [x for x in live if not x.quarantine and not x.stalled_seconds] or status.learners
     losses = [x.recent_loss for x in shown if x.HasField("loss")]
     num_warnings = sum(not x.resolved for x in status.warnings)
-    time_left = "" if scene.eta_s is None else f"about {duration(scene.eta_s)} to go"
     speed = f"tokens/s {sum(x.tokens_per_second for x in live):,.0f}" if live else ""
     have_left = status.learners and all(x.state in HAS_LEFT for x in status.learners)
     parts = [
         f"global step {status.global_step}{total}",
         tokens_text(status),
-        time_left,
+        scene.time_left,
         "all learners have left" if have_left else f"live {len(live)}/{len(status.learners)}",
         f"warnings {num_warnings}" if num_warnings else "",
         f"loss {loss_text(sum(losses) / len(losses))}" if losses else "",
         speed,
     ]
-    for optional in (speed, time_left):
+    for optional in (speed, scene.time_left):
         if len(_join(parts)) > _WIDTH:
             parts.remove(optional)
     return _join(parts)

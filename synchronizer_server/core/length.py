@@ -55,11 +55,14 @@ class RunLength:
         return not 0 < _MOST_WHILE_WAITING * self._total_tokens <= num_tokens - self.num_tokens
 
     def seconds_left(self, num_tokens: int, now: float) -> float | None:
-        """Returns the time until ``total_tokens`` at the recent rate; None if either is unknown."""
-        if not self._total_tokens or len(self._recent) < 2:
+        """Returns the time until the run's end at the recent rate; None if either is unknown."""
+        if len(self._recent) < 2:
             return None
         since, before = self._recent[0]
-        if num_tokens <= before:
+        if self.last_step is not None:
+            round_s = (now - since) / (len(self._recent) - 1)
+            return max(self.last_step - self._global_step, 0) * round_s
+        if not self._total_tokens or num_tokens <= before:
             return None
         return max(self._total_tokens - num_tokens, 0) * (now - since) / (num_tokens - before)
 

@@ -13,7 +13,6 @@ import {
 
 const MOST_FRAGMENTS = 512;
 const MOST_AWAITED = 8;
-const FEWEST_ROUNDS = 10; // rounds needed before the remaining time is estimated
 // States in which a round has not requested all pushes yet. It needs at least the quorum.
 const ASKING = ["collecting", "suspended", "grace"];
 const GOOD = "good";
@@ -99,10 +98,8 @@ function stepsText(status) {
   if (!total) return "global steps, no limit";
   const done = percent(Math.min(status.global_step / total, 1));
   const text = `of ${count(total)} global steps, ${done}`;
-  const rounds = status.totals?.rounds ?? 0;
-  const left = total - status.global_step;
-  if (status.state !== "running" || rounds < FEWEST_ROUNDS || left <= 0) return text;
-  return `${text}, about ${duration((left * status.uptime_seconds) / rounds)} to go`;
+  const left = status.seconds_left;
+  return status.state === "running" && left ? `${text}, about ${duration(left)} to go` : text;
 }
 
 function paceFigures(seen, status) {

@@ -10,7 +10,7 @@ from decoupled_diloco.errors import UsageError
 from decoupled_diloco.v1.admin_pb2 import GetStatusResponse
 from diloco_fleet.commands import plan
 from diloco_fleet.local.settings import resolve
-from diloco_fleet.view.live import Eta, Scene
+from diloco_fleet.view.live import Scene
 from diloco_fleet.view.screen import progress_line
 
 
@@ -83,7 +83,8 @@ def test_the_first_status_has_the_tokens_and_the_time_left():
     status = GetStatusResponse(
         role="leading", num_tokens=1_250_000_000, total_tokens=20 * 10**9, seconds_left=3 * 86400
     )
-    line = progress_line(Scene(run_id="run", address="", status=status, eta_s=Eta().of(0, status)))
+    status.state = "running"
+    line = progress_line(Scene(run_id="run", address="", status=status))
     assert "tokens 1.25B / 20B | about 3.0 days to go" in line
 
 

@@ -13,7 +13,7 @@ from decoupled_diloco.v1 import admin_pb2
 from diloco_fleet.admin.status import Layout, duration
 from diloco_fleet.view.director import describe_layout
 from diloco_fleet.view.learner_table import LearnerTable, size
-from diloco_fleet.view.live import Eta, render
+from diloco_fleet.view.live import render
 from diloco_fleet.view.screen import LineScreen, TableScreen, note_lines, open_screen, progress_line
 from tests.support.fleet.scenes import drawn, scene, status
 
@@ -197,7 +197,6 @@ def test_learners_that_have_died_are_not_said_to_have_left() -> None:
     ("num_fragments", "interval", "global_steps", "ending"),
     [
         (4, 12, 0, "H = 12 inner steps"),
-        (4, 24, 60, "so give --total-tokens instead to keep that H"),
         (24, 24, 60, "H = 24 inner steps instead of 12; the synchronizer's log says why"),
         (4, 24, 0, "H = 24 inner steps instead of 12; the synchronizer's log says why"),
     ],
@@ -220,7 +219,12 @@ def test_the_plain_lines_have_everything_that_matters() -> None:
 
 def test_the_progress_of_a_large_run_fits_on_one_line() -> None:
     large = admin_pb2.GetStatusResponse(
-        role="leading", global_step=1_234_567, num_tokens=125 * 10**10, total_tokens=15 * 10**12
+        state="running",
+        seconds_left=95,
+        role="leading",
+        global_step=1_234_567,
+        num_tokens=125 * 10**10,
+        total_tokens=15 * 10**12,
     )
     large.warnings.add(reason="STALLED")
     for _ in range(1000):
@@ -282,19 +286,10 @@ def test_many_curves_and_sources_hide_neither_learners_nor_warnings() -> None:
 def test_a_run_without_end_has_no_progress_bar() -> None:
     endless = status()
     endless.total_global_steps = 0
-    second_line = drawn(scene(status=endless, eta_s=None)).splitlines()[1]
+    endless.ClearField("seconds_left")
+    second_line = drawn(scene(status=endless)).splitlines()[1]
     assert second_line.strip() == "global step 200"
     assert progress_line(scene(status=endless)).startswith("global step 200 |")
-
-
-def test_eta_from_the_pace_seen_so_far() -> None:
-    eta = Eta()
-    assert eta.estimate(10.0, 100, 300) is None
-    assert eta.estimate(20.0, 150, 300) == pytest.approx(30.0)
-    assert eta.estimate(20.0, 150, 0) is None
-    assert eta.estimate(30.0, 40, 300) is None, "a synchronizer that went back starts it anew"
-    assert eta.estimate(80.0, 90, 300) == pytest.approx(210.0)
-    assert eta.estimate(100.0, 290, 300) == pytest.approx(1.0), "an old pace is forgotten"
 
 
 @pytest.mark.parametrize(
@@ -302,16 +297,10 @@ def test_eta_from_the_pace_seen_so_far() -> None:
     [("running", "running", 3.0), ("draining", "running", 0.0), ("running", "draining", 0.0)],
 )
 def test_eta_does_not_count_on_while_nothing_moves(phase: str, state: str, away_s: float) -> None:
-    eta, seen = Eta(), status()
-    assert eta.of(10.0, seen) is None
-    seen.global_step = 300
-    assert eta.of(20.0, seen, phase="running") == pytest.approx(50.0)
+    seen = status()
+    assert scene(status=seen).time_left == "about 1:35 to go"
     seen.state = state
-    assert eta.of(40.0, seen, phase=phase, away_s=away_s) is None
-    seen.state = "running"
-    assert eta.of(50.0, seen) is None, "the time that was lost is not in the pace"
-    seen.global_step = 400
-    assert eta.of(60.0, seen) == pytest.approx(40.0)
+    assert scene(status=seen, phase=phase, away_s=away_s).time_left == ""
 
 
 def test_lines_where_the_console_is_no_terminal() -> None:

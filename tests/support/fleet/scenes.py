@@ -27,6 +27,7 @@ def status() -> admin_pb2.GetStatusResponse:
         state="running",
         global_step=200,
         total_global_steps=800,
+        seconds_left=95.0,
         quorum=2,
         waits=[
             admin_pb2.Wait(
@@ -53,7 +54,6 @@ def scene(**values: object) -> Scene:
         "address": "127.0.0.1:5",
         "phase": "running",
         "status": status(),
-        "eta_s": 95.0,
         "processes": {"learner-0": ("running", 2), "learner-3": ("waiting", 1)},
         "pages": ("http://127.0.0.1:6/", "http://127.0.0.1:7/"),
     }

@@ -3,6 +3,7 @@
 import pytest
 
 from synchronizer_server.core import effects as ef
+from synchronizer_server.core.length import RunLength
 from synchronizer_server.core.state import Restored
 from tests.support.core.script import ACTIONS, TOKENS, Script, only, settings
 
@@ -89,6 +90,13 @@ def test_a_new_leader_reads_from_the_record_whether_the_run_is_complete(inherite
     )
     state = Script(settings(total_tokens=1000), restored=restored, term=2).core.state
     assert (state.finished, state.progress.num_tokens) == (is_finished, 600 + inherited)
+
+
+def test_the_time_left_to_a_last_global_step_follows_the_recent_rounds():
+    length = RunLength(settings(total_global_steps=100))
+    for now in (*range(0, 200, 10), *range(200, 220)):
+        length.on_published(0, 4, now)
+    assert length.seconds_left(0, 219) == pytest.approx(60)
 
 
 def test_the_time_left_follows_the_recent_rate():
