@@ -70,7 +70,7 @@ def command(
     Writes run.toml, Dockerfile, .dockerignore, compose.env and values.yaml into the working
     directory, and keeps those that exist. ARGUMENTS are passed to SCRIPT.
 
-    The files keep the default recipe. They turn on leased data, a token budget and snapshots. The
+    The files keep the default recipe. They turn on leased data and a token budget. The
     script must take its data from the learner, as with FleetBatchSampler.
     """
     clone = _short_path(_checked(clone or _installed_from()))

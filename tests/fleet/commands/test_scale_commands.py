@@ -108,7 +108,7 @@ def test_the_plan_reads_the_run_file_of_a_new_project(diloco) -> None:
     Path("train.py").touch()
     diloco("init train.py")
     text = diloco(f"{SMALL} -M 2 -K 1 --config run.toml")
-    assert "--data-mode leases --snapshot-every 1000" in text
+    assert "--data-mode leases" in text
 
 
 def test_reliable_chips_are_not_split_into_learners(diloco, tmp_path) -> None:
