@@ -90,7 +90,8 @@ class Learner(Participant):
             learner whose values differ. ``local`` lets them differ. ``auto`` compares them, and
             shares them unless they are numerous. It is the default.
         merged_buffers: names or patterns, such as ``*.codebook``, of the persistent buffers that
-            are learned without gradients. They are averaged over the learners once per full sync.
+            are learned without gradients. They are averaged over the learners once per full sync,
+            like the running statistics of norm layers.
         weight_copies: a mapping or function from a parameter to its copies, master weights first.
             Needed if the optimizer or loop keeps copies under a name that the library does not
             know. Map a parameter to itself to declare that it has no copies.
@@ -111,8 +112,8 @@ class Learner(Participant):
         fingerprints: texts by name, such as ``{"tokenizer": digest}``. Entering fails with
             ``DATA_MISMATCH`` if the run has another text under one of these names.
             ``DILOCO_FINGERPRINTS`` adds to them and overrides them.
-        tokenizer: a transformers tokenizer or processor. Exports contain the tokenizer of the run's
-            first learner.
+        tokenizer: a transformers tokenizer or processor. Exports contain that of the script that
+            trained last.
         join_timeout_s: seconds that joining may go without progress. It does not expire while
             the parameters or a peer's state are being transferred, or while the synchronizer loads
             its store. None waits forever.

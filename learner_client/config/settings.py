@@ -152,7 +152,7 @@ class ClientSettings(PassedSettings, SecuritySettings):
         True, "sample the model's inputs, so that the leader can warn of equal or replayed batches"
     )
     merged_buffers: tuple[str, ...] = setting(
-        (), "names or patterns of the model's buffers that are averaged over the learners"
+        (), "names or patterns of further buffers that are averaged over the learners"
     )
     fingerprints: tuple[str, ...] = setting(
         (),

@@ -272,7 +272,7 @@ class Island(Participant):
         saved_weight_copies = None if self._registry is None else self._registry.copies
         self._check_updates(own)
         self._find_copies(own.copies, saved_weight_copies)
-        if "equal_replicas" in self._options.behaviors:
+        if "equal_replicas" in self._options.behaviors and not self._options.is_local:
             # It notes which replicas begin with different weights, which the join then overwrites.
             self._replicas = ReplicaCheck(self._parameters, parts, self._script.warn)
 

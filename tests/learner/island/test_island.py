@@ -15,7 +15,7 @@ from benchmarks.harness.synchronizer import Synchronizer
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.v1 import synchronizer_pb2
 from decoupled_diloco.values.packed_places import PackedPlaces
-from learner_client import Island, Learner, ModuleParameters
+from learner_client import Island, Learner, ModuleParameters, load_published
 from tests.support.learner import island_cases as cases
 from tests.support.learner.island_ranks import Job, forget_groups
 from tests.support.learner.marking_site import Site
@@ -382,6 +382,20 @@ def test_no_rank_restores_if_one_rank_s_file_is_missing(job, tmp_path):
     job.run(cases.restart, "fsdp", f"{tmp_path}/parts", 1)
     next(tmp_path.glob("parts/*rank-3")).unlink()
     assert job.run(cases.restart, "fsdp", f"{tmp_path}/parts", 0) == fresh
+
+
+@pytest.mark.each_value
+@pytest.mark.parametrize("ranks_with_batches", [[0, 1, 2, 3], [0]])
+def test_an_island_ends_with_the_runs_model(job, ranks_with_batches):
+    shared = cases.plain_model()
+    with synchronizer(total_global_steps=6, quorum=1, sync_interval=3) as fleet:
+        weights = agreed(job.run(cases.train_to_the_end, fleet.address, ranks_with_batches))
+        load_published(shared, fleet.address)
+    assert weights == [parameter.tolist() for parameter in shared.parameters()]
+
+
+def test_an_island_without_a_fleet_trains_as_the_plain_job(job):
+    assert agreed(job.run(cases.train_alone))
 
 
 def test_training_state_and_a_missing_process_group_are_refused():

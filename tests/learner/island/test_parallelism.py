@@ -15,6 +15,7 @@ from benchmarks.harness.polling import until
 from learner_client import OptimizerState
 from tests.support.learner import parallel_cases as cases
 from tests.support.learner.island_ranks import Job, forget_groups
+from tests.support.learner.served_synchronizer import served
 from tests.support.synchronizer.shard_kit import running, settings_for
 
 pytestmark = [pytest.mark.integration, pytest.mark.asyncio]
@@ -238,7 +239,8 @@ FURTHER_REPLICAS = [
     ],
 )
 async def test_plain_tensors_of_one_name_must_be_replicas(jobs, which, expected):
-    (found,) = set(await jobs()(cases.replicas, which))
+    with served(strategy="sub-tensor") as hub:
+        (found,) = set(await jobs()(cases.replicas, which, hub.address))
     assert found.startswith(expected)
     assert expected == "trains" or "placement=" in found
 

@@ -580,6 +580,36 @@ def restart(kind: str, folder: str, num_steps: int) -> dict:
     }
 
 
+def train_to_the_end(address: str, ranks_with_batches: list[int]) -> list:
+    """Returns the weights after the block. Only rank 0 is told of the fleet."""
+    model = spread("fsdp")
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+    options = {} if dist.get_rank() else {"address": address, "learner_id": "island"}
+    with Island(model, optimizer, tokens_per_step=1, **options) as island:
+        if dist.get_rank() in ranks_with_batches:
+            for _ in island.batches([0]):
+                train(model, optimizer)
+        while not island.finished:
+            train(model, optimizer)
+        dist.barrier()
+    return [whole(parameter) for parameter in model.parameters()]
+
+
+def train_alone() -> bool:
+    """Whether an island without a fleet trains exactly as the same job does without it."""
+    weights = []
+    for is_wrapped in (False, True):
+        model = spread("fsdp")
+        optimizer = torch.optim.AdamW(model.parameters())
+        with contextlib.ExitStack() as block:
+            if is_wrapped:
+                block.enter_context(Island(model, optimizer, tokens_per_step=1))
+            for _ in range(3):
+                train(model, optimizer)
+        weights.append([whole(parameter) for parameter in model.parameters()])
+    return weights[0] == weights[1]
+
+
 def restart_with_full_disk(rank: int, *arguments) -> dict:
     full = mock.patch("os.fsync", side_effect=OSError(errno.ENOSPC, "full"))
     with full if dist.get_rank() == rank else contextlib.nullcontext():

@@ -34,7 +34,6 @@ from learner_client.sync.lane import Lane
 from learner_client.sync.routes import Routes
 from learner_client.transport.grpc import GrpcTransport
 from tests.support.learner import placed_models
-from tests.support.run_settings import paper_settings
 
 TIES = [("embed.weight", "head.weight")]
 PATIENCE_S = 120
@@ -349,7 +348,7 @@ def mistake(which: str) -> list:
     return [caught.value.reason, caught.value.details.get("tensor", "")]
 
 
-def replicas(which: str) -> str:
+def replicas(which: str, address: str) -> str:
     """Trains a model of plain tensors. Returns the step and the error, a warning, or "trains"."""
     model, train_step = placed_models.REPLICAS[which]()
     options = {"check_updates": False} if "unchecked" in which else {}
@@ -357,10 +356,9 @@ def replicas(which: str) -> str:
         own = f"expert.{dist.get_rank()}"
         options["placement"] = lambda name, x: Placement(own, x.shape) if name[0] == "1" else None
         options["data_parallel"] = dist.get_rank(), 4
-    settings = paper_settings(strategy="sub-tensor")
     with (
         mock.patch.object(Session, "warn") as warn,
-        Island(model, mode="local", settings=settings, **options) as island,
+        Island(model, address=address, learner_id="a", **options) as island,
     ):
         try:
             for step in range(1, 70 if "local SGD" in which else 10):
