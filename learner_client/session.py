@@ -326,7 +326,10 @@ class Session:
             observer.on_leave()
         with self._monitoring:
             self._buffers.before_leaving()
-            self.states.save_at_stop(self._distrusts_weights)
+            is_stopped = self._process.is_terminated() or self._process.stop_signal()
+            has_passed = reason == SCRIPT_ENDED and not is_stopped and self.view.settings.epochs > 0
+            is_end = self.view.finished or has_passed
+            self.states.save_at_stop(self._distrusts_weights, is_end=is_end)
             self.leave(reason, timeout_s)
             self.states.close()
 

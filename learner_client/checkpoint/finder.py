@@ -161,7 +161,9 @@ class Finder:
             return None
         main = load_training_state(path)
         saved = saved_state_from(main.learner)
-        if saved.cut is not None and saved.origin.run_uid in run.ancestor_uids:
+        # A checkpoint in a final snapshot has no cut.
+        is_of_snapshot = saved.cut is not None or locations.parent_of(path) == self._snapshot_folder
+        if is_of_snapshot and saved.origin.run_uid in run.ancestor_uids:
             # A branch has data leases of its own.
             saved = replace(saved, origin=self._origin, cut=None, leases=None)
         is_foreign = run.origin is not None and saved.origin.is_foreign_to(run.origin)

@@ -36,6 +36,7 @@ from typing import Final
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.layout import Fragment
 from decoupled_diloco.storage import objects
+from decoupled_diloco.storage.snapshots import SnapshotName
 from decoupled_diloco.telemetry.journal import Journal
 from decoupled_diloco.threads import thread_pool
 from decoupled_diloco.v1 import synchronizer_pb2
@@ -476,12 +477,13 @@ class StateManager:
         """Makes `save_at_stop` do nothing, because an error may have damaged the state."""
         self._last_complete_step = None
 
-    def save_at_stop(self, have_weights_changed: Callable[[], bool]) -> None:
+    def save_at_stop(self, have_weights_changed: Callable[[], bool], *, is_end: bool) -> None:
         """Starts to write a last checkpoint, if this process has trained and still owns its id.
 
         Args:
             have_weights_changed: whether the script has changed the weights since its last step,
                 for example to save averaged ones. A restart must not push that change.
+            is_end: whether the run has ended, so that its final snapshot gets the checkpoint too.
         """
         exchange = self._exchange
         last_step = self._last_complete_step
@@ -501,7 +503,26 @@ class StateManager:
             # Ctrl-C may have interrupted a step boundary, and left a fragment half written.
             is_interrupted = last_step != exchange.core.counters.totals.num_steps
             self._is_progress_void = is_interrupted or have_weights_changed()
+            if is_end:
+                self._add_to_final_snapshot()
             self._writer.save()
+
+    def _add_to_final_snapshot(self) -> None:
+        """Writes the state into the snapshot that the leader takes once all learners have left.
+
+        If another round follows after all, the leader removes the folder as an incomplete snapshot.
+        """
+        snapshots = self.snapshots
+        grant = self._exchange.grant
+        assert grant is not None, "joined"
+        last_step = max(self._exchange.core.global_step, self._exchange.pushed_global_step)
+        name = SnapshotName(grant.term, last_step)
+        is_wanted = grant.settings.snapshot_every != 0 and self._options.training_state is None
+        if is_wanted and snapshots.directory is not None and snapshots.recorded < last_step:
+            self._free_checkpoint_copy()
+            part = snapshots.directory.part(name, self._learner_id)
+            snapshots.capture(self._learner_id, name, partial(self._capture, part, keep=""))
+            snapshots.write(self._learner_id)
 
     def close(self) -> None:
         """Waits until the last checkpoint is written."""
@@ -618,10 +639,7 @@ class StateManager:
         elif failures:
             why = f"no peer gave its state, and {failures[0].message}"
         elif branch_step == core.global_step:
-            why = (
-                "the branch's snapshot gave it no checkpoint, as at a final model, so objects in "
-                "stateful start anew too; to keep both, branch from a snapshot of the running fleet"
-            )
+            why = "the branch's snapshot has no checkpoint, so objects in stateful start anew too"
         elif folder is None:
             why = (
                 "no peer gave its state; set DILOCO_CHECKPOINTS to a folder that outlives restarts"

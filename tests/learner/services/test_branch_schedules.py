@@ -105,3 +105,23 @@ async def test_a_fine_tuning_begins_at_the_final_model(tmp_path, num_shards):
     async with running(tmp_path / "branch", 1, run) as branch, Script(branch, tmp_path) as script:
         assert (script.learner.branch_step, script.learner.progress) == (final.global_step, 0)
     assert str(restore_store(store, "main", snapshots, "latest").manifest.name) == earlier
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize("length", [{"total_global_steps": 6}, {"epochs": 1}])
+async def test_a_branch_of_the_final_snapshot_keeps_the_optimizer_state(tmp_path, length):
+    snapshots, own = tmp_path / "snapshots", tmp_path / "own"
+    run = settings(snapshot_every=-1, **length)
+    async with running(tmp_path / "main", 1, run, snapshots=snapshots) as main:
+        async with Script(main, tmp_path, snapshots=snapshots) as parent:
+            await parent.train_until(lambda: parent.learner.global_step >= 6)
+            await until(lambda: all(x.collecting for x in main.engine.core.state.rounds))
+        await until(lambda: main.engine.snapshots.complete)
+
+    branch_stores([tmp_path / "branch"], "tuned", own, source=snapshots, choice="latest")
+    async with (
+        running(tmp_path / "branch", 1, settings("tuned"), snapshots=own) as branch,
+        Script(branch, tmp_path, snapshots=own) as script,
+    ):
+        assert (script.source, script.num_steps) == ("snapshot", parent.num_steps)
+        await script.rounds(2)
