@@ -286,14 +286,9 @@ class Reason(StrEnum):
     Remedy: Correct it.
     """
     SOURCES_UNNAMED = "SOURCES_UNNAMED"
-    """Only their lengths tell some data sets apart, or a new name restarts one.
+    """Only their lengths tell some data sets apart.
 
     Remedy: Name them, perhaps by `Source(was_unnamed=True)`, and give every learner the same data.
-    """
-    LEASES_UNUSED = "LEASES_UNUSED"
-    """The run leases its data, but a loader chooses its own samples.
-
-    Remedy: Give the loader a `FleetBatchSampler`.
     """
     ISLAND_SHRUNK = "ISLAND_SHRUNK"
     """An island with `min_nodes` trains without some of its nodes.
@@ -545,7 +540,6 @@ CATALOGUE: Final[dict[Reason, Handling]] = {
     Reason.SOURCE_REPEATS: _DROPPED,
     Reason.STAGES_NOT_FITTED: _DROPPED,
     Reason.SOURCES_UNNAMED: _DROPPED,
-    Reason.LEASES_UNUSED: _DROPPED,
     Reason.ISLAND_SHRUNK: _DROPPED,
     Reason.RATES_DIFFER: _DROPPED,
     Reason.WORK_DISCARDED: _DROPPED,

@@ -267,9 +267,9 @@ class RunSettings:
         bounds=(0.0, inf),
     )
     data_mode: str = choice(
-        "shards",
-        "shards: one fixed data shard per planned learner; leases: learners lease ranges of the "
-        "data, any number may join, and a dead learner's unmerged ranges are reassigned",
+        "leases",
+        "leases: learners lease ranges of the data, any number may join, and a dead learner's "
+        "unmerged ranges are reassigned; shards: nothing is leased, and batches divides no loader",
         Group.DATA,
         of=("shards", "leases"),
     )

@@ -243,7 +243,7 @@ class Learner(Participant):
 
     @property
     def data(self) -> LeasedData:
-        """The samples to train on, in a run with ``data_mode = leases``."""
+        """The leased samples, for a loop that draws them itself."""
         _ = self._view
         return self._root.data
 

@@ -85,7 +85,9 @@ class LearnerOptions:
     behaviors: frozenset[str] = field(init=False)
 
     def __post_init__(self) -> None:
-        self.settings = local_settings(choose_mode(vars(self)), self.settings)
+        self.settings = local_settings(
+            choose_mode(vars(self)), self.settings, is_alone=self.mode is None
+        )
         self.is_local = self.settings is not None
         self.is_alone = self.is_local and self.mode is None
         self._environ = os.environ if self._environ is None else self._environ

@@ -9,10 +9,11 @@ import logging
 import math
 import multiprocessing
 import os
+import sys
 import threading
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from types import TracebackType
 from typing import Final, Self, TypeVar
 
@@ -28,6 +29,7 @@ from learner_client.checkpoint.training_state import TrainingState
 from learner_client.config.automatic import describe
 from learner_client.core.retry import is_own_failure
 from learner_client.data.cursor import Cursor
+from learner_client.data.dividing import Fleet
 from learner_client.data.loaded import JoinResult
 from learner_client.data.position import DataPosition
 from learner_client.data.record import EncodedPosition, combine_ranks
@@ -40,12 +42,13 @@ from learner_client.monitoring.overhead import Overhead, OverheadMeter
 from learner_client.monitoring.status import LearnerStatus
 from learner_client.options import LearnerOptions
 from learner_client.services import termination
-from learner_client.services.batches import Batches, LoopBatches
+from learner_client.services.batches import Batches, CallBatches
 from learner_client.services.ending import Ending
 from learner_client.services.fingerprints import SameBatches
 from learner_client.services.frozen_changes import FrozenChanges
 from learner_client.services.hooks import StepHooks
 from learner_client.services.own_schedule import OwnSchedule
+from learner_client.services.passes import OneProcess, Passes
 from learner_client.services.replaced_weights import ReplacedWeights
 from learner_client.services.schedule import GlobalSchedule
 from learner_client.services.script import LoopProbe, Script, ScriptWarning
@@ -54,6 +57,7 @@ from learner_client.services.undone_updates import UndoneUpdates
 from learner_client.services.watchdog import Watchdog
 from learner_client.session import CLOSE_S, ProcessState, Session, View
 from learner_client.step.readings import StepReadings
+from learner_client.step.rest import Outcome
 from learner_client.sync.carrier import DividedModel
 
 _LOG: Final = logging.getLogger("learner_client")
@@ -76,9 +80,9 @@ class Participant(ABC):
     _weights: ReplacedWeights | None = None
     _loss: float | torch.Tensor | None = None
     _num_samples: int | None = None
-    _has_checked_leases = False
+    _entering_thread = 0
     _stepped_at = 0.0
-    _has_checkpoints = _restores_itself = _has_adopted = False
+    _has_checkpoints = _restores_itself = _has_adopted = _had_optimizer_state = False
     _has_batches = False
     _have_all_ranks_batches = True
     """False in an island where some ranks do not call ``batches``, and so never see it end."""
@@ -132,9 +136,18 @@ class Participant(ABC):
             self._script, optimizers, lambda: self._step_and_progress[1]
         )
         self._ending = Ending(options)
+        self._optimizers = optimizers
+        self._passes = self._create_passes(OneProcess(lambda: self._root.data))
         self.trainer_record = TrainerRecord(
             self._script, lambda: self._view, self._call, self._ending
         )
+
+    def _create_passes(self, fleet: Fleet) -> Passes:
+        def follow_run() -> None:
+            self._call("batches", lambda _: None)
+            self._follow_run()
+
+        return Passes(self._script, fleet, meet=self._meet, follow_run=follow_run)
 
     def _find_copies(self, copies: WeightCopies, saved: WeightCopies | None) -> None:
         """Lets updates, and the checkpoints' ``saved`` copies, reach state under unknown keys."""
@@ -335,7 +348,8 @@ class Participant(ABC):
         self._ending.on_changed()
         self._stepping_thread = threading.get_ident()
         self._frozen_changes.before_step()
-        self._same_batches.before_step()
+        self._passes.before_step()
+        self._same_batches.before_step(self._passes.has_leased_data)
         self._own_schedule.on_step()
         local_step, _ = self._step_and_progress
         self._position.on_step(local_step + 1)
@@ -362,44 +376,35 @@ class Participant(ABC):
             self._session.exchange.trace.progressed(progress.share)
 
     def _step_session(self, step: Step, notes: Sequence[EncodedPosition]) -> None:
-        if not self._has_checked_leases and self._position.is_fed_by_loader:
-            self._check_leases()
         session = self._root
         if self._position.has_new_data:
             session.exchange.claim_fine_tuning()
         loaders = combine_ranks(session.exchange.core.local_step + 1, notes)
         session.step(*step, self._probe.signals(loaders))
 
-    def _check_leases(self) -> None:
-        """Warns if the run leases its data, but the script's loader draws no leased samples."""
-        self._has_checked_leases = True
-        if self.settings.data_mode == "leases" and not self._root.data.status.num_samples:
-            self._root.warn(
-                Reason.LEASES_UNUSED,
-                "the run leases its data, but the loader chooses its own samples, so data may "
-                "repeat or stay unread. Give it the whole data set and batch_sampler="
-                "FleetBatchSampler(learner, len(data), batch_size), or serve data_mode = shards",
-            )
-
     def batches(
-        self, loader: Iterable[T], *, start: int | None = None, shuffle_seed: int | None = None
-    ) -> Iterator[T]:
-        """Yields a loader's batches, epoch after epoch, until ``finished`` or ``draining``.
+        self,
+        loader: Iterable[T],
+        *,
+        epochs: float | None = None,
+        start: int | None = None,
+        shuffle_seed: int | None = None,
+    ) -> CallBatches[T]:
+        """Yields this site's part of a loader's batches, until the run or its passes end.
 
-        Each epoch starts by calling ``set_epoch`` on the loader, sampler and data set, if they have
-        it. The count begins at the sampler's own ``epoch``. This method does not split the data
-        among learners; use ``shard`` or ``FleetBatchSampler`` for that.
+        Sites that hold the same data divide it, and take over what a lost site has left. A site
+        with other data reads all of its own. A restart continues with the untrained samples.
 
-        After a restart, a loader with the same samples continues where the data shard left off. One
-        whose samples cannot be compared continues by count, and any other begins at its first
-        batch, both with a warning. Nothing is skipped if the script has restored the learner.
+        In a run with a budget, it repeats the data until ``finished`` or ``draining``. Otherwise it
+        ends after its passes, waits for the other sites, and leaves the run's model in ``model``.
 
         Args:
-            loader: any iterable. An iterator gives only one epoch. In an island, the loader must
-                have the same length on all ranks.
-            start: the number of batches to skip instead, counted over all epochs. A loader that
-                cannot skip by index loads and drops the current epoch's batches, or all of them if
-                it has no length. In a branch, 0 discards only the parent's position.
+            loader: any iterable. An iterator gives only one epoch. Its parts get ``set_epoch``. In
+                an island, all ranks must read their loaders together.
+            epochs: the passes of the whole fleet over the data, if the run has no budget. The
+                default is the setting ``epochs``, which launchers set to 1.
+            start: the number of batches to skip, counted over all epochs. The loader is then not
+                divided. In a branch, 0 discards only the parent's position.
             shuffle_seed: with the epoch, it determines the order of PyTorch's random samplers,
                 instead of their own or the global generator.
 
@@ -408,9 +413,35 @@ class Participant(ABC):
                 ``CONFIG_CONFLICT`` if the loader's workers cannot be forked safely.
             SystemExit: a further loop begins after SIGTERM, and the script ignores ``draining``.
         """
-        cursor = self._position.open(loader, start, shuffle_seed)
+        call = self._passes.open(
+            loader, self.settings, epochs=epochs, start=start, shuffle_seed=shuffle_seed
+        )
         self._has_batches = True
-        return LoopBatches(cursor, self._may_go_on, self._on_batch)
+        return CallBatches(call, self._may_go_on, self._on_batch)
+
+    def _meet(self, *, is_last: bool = False) -> Outcome | None:
+        """Rests until this learner's steps are merged, and the other sites have got as far."""
+        # A thread that prefetches from ``batches`` leaves that to the end of the block.
+        if self._options.is_local or threading.get_ident() != self._entering_thread:
+            return None
+        with self.paused(), replacing_weights(self._own_module):
+            outcome = Outcome(self._call("meet", lambda session: session.rest(is_last=is_last)))
+        if outcome is Outcome.MET:
+            self.adopt_published()
+            if self._weights is not None:
+                self._weights.follow_all()
+        return outcome
+
+    def _meet_at_end(self, reason: str) -> None:
+        """Holds the last meeting, if the script has ended by itself and its length is the run's."""
+        has_ended = reason == SCRIPT_ENDED and sys.exc_info()[0] is None
+        if not (has_ended and self._entering_thread):
+            return
+        weights = self._weights
+        has_length = self.settings.epochs or self._passes.has_length
+        # Weights that the script has changed since, such as its best ones, are left alone.
+        if has_length and not self._call("close", lambda _: weights and weights.have_changed()):
+            self._passes.is_complete = self._meet(is_last=True) is not Outcome.STOPPED
 
     def _on_batch(self, batch: object) -> None:
         self._watchdog.on_iteration()
@@ -492,6 +523,7 @@ class Participant(ABC):
         Args:
             base: the experiment's own seed. Each value gives other seeds.
         """
+        self._passes.is_seeded = True
         # With data leases, a new id of a branch begins at local step 0 again.
         text = f"{base} {self.shard} {self.rank_shard[0]} {self.local_step} {self.global_step}"
         return int.from_bytes(hashlib.sha256(text.encode()).digest()[:4])
@@ -573,8 +605,8 @@ class Participant(ABC):
 
     @property
     def finished(self) -> bool:
-        """True once the run is complete."""
-        return self._view.finished
+        """True once the run is complete, or ``batches`` has made the passes that are its length."""
+        return self._view.finished or self._passes.is_complete
 
     @property
     def draining(self) -> bool:
@@ -633,11 +665,14 @@ class Participant(ABC):
         Raises:
             UsageError: ``CONFIG_CONFLICT`` if the run has neither.
         """
-        if not self.settings.has_end:
+        view = self._view
+        # The first call of ``batches`` may be about to give the run its length.
+        is_pending = view.settings.epochs and not self._meter.num_steps
+        if not (view.settings.has_end or view.progress.has_end or is_pending):
             raise UsageError(
                 Reason.CONFIG_CONFLICT,
-                "progress needs a run with an end; set total_tokens or total_global_steps, or "
-                "write the schedule over global_step",
+                "progress needs a run with an end; set total_tokens or total_global_steps, or give "
+                "batches() a loader that has a length, and epochs",
             )
         return self._schedule.part_of(self._view.progress).share
 
@@ -704,8 +739,10 @@ class Participant(ABC):
             if "signals" in services:
                 supervision.enter_context(self._termination.handling(self._script.warn))
             self._own_schedule.before_join(restores_itself=self._restores_itself)
+            self._had_optimizer_state = any(getattr(x, "state", None) for x in self._optimizers)
             self._join()
             self._begin(entered_at)
+            self._entering_thread = threading.get_ident()
             self._termination.timeout_s = self._options.client.stop_timeout_s
             if "watchdog" in services:
                 supervision.enter_context(self._watchdog.watching())
@@ -754,12 +791,16 @@ class Participant(ABC):
             share=self.rank_shard,
             run_uid=run_uid,
             is_branch=is_branch,
-            is_leased=self.settings.data_mode == "leases",
             has_checkpoints=self._has_checkpoints,
             restores_itself=self._restores_itself,
             resumes="data_position" in self._options.behaviors,
         )
         self._position.join(joined)
+        if self._session is not None:
+            self._session.data.describe_process(
+                is_restart=joined.local_step > 0 and not is_branch,
+                resumes_loop=self._restores_itself or self._had_optimizer_state,
+            )
         if notes is not None:
             local_step, starts, places = notes
             own = self._rank % len(starts)
@@ -786,7 +827,7 @@ class Participant(ABC):
             is_stop
             and kind is not SystemExit
             and not self.finished
-            and bool(self.settings.has_end or self._has_adopted or kind)
+            and bool(self.settings.has_end or self._passes.has_length or self._has_adopted or kind)
         )
         if kind is None or is_stop:
             try:
@@ -817,12 +858,17 @@ class Participant(ABC):
 
         With ``checkpoints``, it also writes a last one, however long that takes.
         """
-        self._leave(reason, timeout_s)
+        try:
+            self._meet_at_end(reason)
+        finally:
+            self._leave(reason, timeout_s)
 
     def _leave(self, reason: str, timeout_s: float = CLOSE_S) -> None:
         """Leaves the run without waiting for the other ranks."""
         self._stepping_thread = None
         with self._supervision, self.paused():
+            self._entering_thread = 0
+            self._passes.close()
             self._same_batches.on_leave()
             self._own_schedule.on_leave()
             self._hooks.remove()

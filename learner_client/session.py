@@ -34,6 +34,7 @@ from learner_client.monitoring.status import LearnerStatus, not_joined, status_o
 from learner_client.options import LearnerOptions
 from learner_client.state.grants import Grant
 from learner_client.state.view import View, count_not_final, grant_of, is_finished, view_of
+from learner_client.step.rest import Outcome, rest
 from learner_client.sync import join_wait
 from learner_client.sync.buffer_sync import Fetched
 from learner_client.sync.carrier import DividedModel
@@ -160,7 +161,7 @@ class Session:
 
     def _begin(self, buffers: Fetched) -> None:
         saved = self.states.saved
-        self._boundary.begin(saved, self.grant.settings)
+        self._boundary.begin(saved)
         self._buffers.begin(buffers, is_restored=saved is not None and not self.view.finished)
         self.states.begin(self._monitor.journal, is_finished=self.view.finished)
         if saved is not None:
@@ -265,6 +266,22 @@ class Session:
             return is_current and self.view.global_step >= global_step
 
         return self._catch_up(is_synced, timeout_s)
+
+    def rest(self, *, is_last: bool) -> Outcome:
+        """Waits at the script's next meeting, or at its last, while its steps are merged."""
+
+        def serve_peers() -> None:
+            self._wake()
+            self.states.serve_peer()
+
+        return rest(
+            self.exchange,
+            self.data,
+            self._boundary,
+            is_last=is_last,
+            serve_peers=serve_peers,
+            offline_s=self._join_timeout_s,
+        )
 
     def adopt_published(self, timeout_s: float | None) -> None:
         """Writes the published copies and buffers into the model."""

@@ -20,7 +20,8 @@ def source_to(source: DataSource) -> pb.DataSource:
         fingerprint=source.fingerprint,
         set_aside=[pb.DataLease(start=start, stop=stop) for start, stop in source.set_aside],
         suspects=[pb.DataLease(start=start, stop=stop) for start, stop in source.suspects],
-        is_trained=source.is_trained,
+        is_trained=source.num_merged > 0,
+        num_merged=source.num_merged,
         may_grow=source.may_grow,
     )
 
@@ -38,7 +39,7 @@ def source_from(message: pb.DataSource) -> DataSource:
         fingerprint=message.fingerprint,
         set_aside=tuple((x.start, x.stop) for x in message.set_aside),
         suspects=tuple((x.start, x.stop) for x in message.suspects),
-        is_trained=message.is_trained,
+        num_merged=max(message.num_merged, message.is_trained),
         may_grow=message.may_grow,
     )
     try:

@@ -512,6 +512,7 @@ class DataSource(_message.Message):
     MAY_GROW_FIELD_NUMBER: _builtins.int
     SUSPECTS_FIELD_NUMBER: _builtins.int
     IS_TRAINED_FIELD_NUMBER: _builtins.int
+    NUM_MERGED_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Its name; empty for the unnamed source."""
     length: _builtins.int
@@ -530,6 +531,8 @@ class DataSource(_message.Message):
     """In a wish: a greater length than the recorded one means that samples were appended."""
     is_trained: _builtins.bool
     """In the answer to a Join: whether any of its samples are merged."""
+    num_merged: _builtins.int
+    """In the answer to a Join: how many are merged, through all epochs."""
     @_builtins.property
     def growth(self) -> _containers.RepeatedCompositeFieldContainer[Global___SourceGrowth]:
         """Each time that samples were appended to it, in order."""
@@ -561,10 +564,11 @@ class DataSource(_message.Message):
         may_grow: _builtins.bool = ...,
         suspects: _abc.Iterable[Global___DataLease] | None = ...,
         is_trained: _builtins.bool = ...,
+        num_merged: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["block_size", b"block_size", "fingerprint", b"fingerprint", "given_name", b"given_name", "growth", b"growth", "is_trained", b"is_trained", "length", b"length", "may_grow", b"may_grow", "name", b"name", "open_blocks", b"open_blocks", "seed", b"seed", "set_aside", b"set_aside", "suspects", b"suspects"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["block_size", b"block_size", "fingerprint", b"fingerprint", "given_name", b"given_name", "growth", b"growth", "is_trained", b"is_trained", "length", b"length", "may_grow", b"may_grow", "name", b"name", "num_merged", b"num_merged", "open_blocks", b"open_blocks", "seed", b"seed", "set_aside", b"set_aside", "suspects", b"suspects"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -637,12 +641,18 @@ class LeaseWish(_message.Message):
     SOURCE_FIELD_NUMBER: _builtins.int
     NUM_SAMPLES_FIELD_NUMBER: _builtins.int
     SCRIPT_SEED_FIELD_NUMBER: _builtins.int
+    FIRST_FIELD_NUMBER: _builtins.int
+    STOP_FIELD_NUMBER: _builtins.int
     num_samples: _builtins.int
     """The length of the lease. It is shorter at the end of a returned range, and at the end of an epoch
     of the unnamed source.
     """
     script_seed: _builtins.str
     """For data that the script has not named, its own seed, even if the learner follows the run's."""
+    first: _builtins.int
+    """The first position that the learner can take, counted through all epochs."""
+    stop: _builtins.int
+    """The position at which the script's passes end, likewise; 0 if they do not."""
     @_builtins.property
     def source(self) -> Global___DataSource:
         """The source as the script declares it."""
@@ -653,10 +663,12 @@ class LeaseWish(_message.Message):
         source: Global___DataSource | None = ...,
         num_samples: _builtins.int = ...,
         script_seed: _builtins.str = ...,
+        first: _builtins.int = ...,
+        stop: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["source", b"source"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["num_samples", b"num_samples", "script_seed", b"script_seed", "source", b"source"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["first", b"first", "num_samples", b"num_samples", "script_seed", b"script_seed", "source", b"source", "stop", b"stop"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2826,6 +2838,7 @@ class LeaseDataRequest(_message.Message):
     WISHES_FIELD_NUMBER: _builtins.int
     RETURNED_FIELD_NUMBER: _builtins.int
     KNOWS_ORDERS_FIELD_NUMBER: _builtins.int
+    PLACE_FIELD_NUMBER: _builtins.int
     learner_id: _builtins.str
     """Id of the learner."""
     request_id: _builtins.str
@@ -2854,6 +2867,10 @@ class LeaseDataRequest(_message.Message):
         has no wishes, and gets no lease.
         """
 
+    @_builtins.property
+    def place(self) -> Global___ScriptPlace:
+        """Set in a run whose length is the script's. Such a request needs no wishes."""
+
     def __init__(
         self,
         *,
@@ -2865,14 +2882,77 @@ class LeaseDataRequest(_message.Message):
         wishes: _abc.Iterable[Global___LeaseWish] | None = ...,
         returned: _abc.Iterable[Global___SourceLeases] | None = ...,
         knows_orders: _builtins.bool = ...,
+        place: Global___ScriptPlace | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["clock", b"clock", "incarnation", b"incarnation"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["clock", b"clock", "incarnation", b"incarnation", "place", b"place"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock", b"clock", "data_length", b"data_length", "incarnation", b"incarnation", "knows_orders", b"knows_orders", "learner_id", b"learner_id", "request_id", b"request_id", "returned", b"returned", "wishes", b"wishes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock", b"clock", "data_length", b"data_length", "incarnation", b"incarnation", "knows_orders", b"knows_orders", "learner_id", b"learner_id", "place", b"place", "request_id", b"request_id", "returned", b"returned", "wishes", b"wishes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___LeaseDataRequest: _TypeAlias = LeaseDataRequest  # noqa: Y015
+
+@_typing.final
+class ScriptPlace(_message.Message):
+    """How far a script is. After each of its passes over the data, and at its end, it meets the others."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class GoalsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    GOALS_FIELD_NUMBER: _builtins.int
+    NUM_MET_FIELD_NUMBER: _builtins.int
+    MEETING_FIELD_NUMBER: _builtins.int
+    LOCAL_STEP_FIELD_NUMBER: _builtins.int
+    OWED_FIELD_NUMBER: _builtins.int
+    num_met: _builtins.int
+    """The meetings that this process has left behind."""
+    meeting: _builtins.int
+    """The number of the meeting at which it rests, from 1; 0 while it trains."""
+    local_step: _builtins.int
+    """While it rests: the local step of its last step."""
+    @_builtins.property
+    def goals(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
+        """By the name of a source, the samples in all passes that the script has asked for; 0 if unknown."""
+
+    @_builtins.property
+    def owed(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """While it rests: the fragments with steps that it has yet to push."""
+
+    def __init__(
+        self,
+        *,
+        goals: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        num_met: _builtins.int = ...,
+        meeting: _builtins.int = ...,
+        local_step: _builtins.int = ...,
+        owed: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["goals", b"goals", "local_step", b"local_step", "meeting", b"meeting", "num_met", b"num_met", "owed", b"owed"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ScriptPlace: _TypeAlias = ScriptPlace  # noqa: Y015
 
 @_typing.final
 class LeaseDataResponse(_message.Message):
@@ -2889,6 +2969,10 @@ class LeaseDataResponse(_message.Message):
     CLOCK_FIELD_NUMBER: _builtins.int
     DATA_LENGTH_FIELD_NUMBER: _builtins.int
     GRANTED_FIELD_NUMBER: _builtins.int
+    NUM_SAMPLES_FIELD_NUMBER: _builtins.int
+    TOTAL_SAMPLES_FIELD_NUMBER: _builtins.int
+    HAS_MET_FIELD_NUMBER: _builtins.int
+    OWN_SAMPLES_FIELD_NUMBER: _builtins.int
     lease_id: _builtins.int
     """Names the lease; goes up within an incarnation."""
     epoch: _builtins.int
@@ -2899,6 +2983,14 @@ class LeaseDataResponse(_message.Message):
     """Position after the range; equal to start where there is nothing to lease now."""
     data_length: _builtins.int
     """The run's samples per epoch."""
+    num_samples: _builtins.int
+    """For a request with a place: the samples that the fleet has trained of all scripts' goals."""
+    total_samples: _builtins.int
+    """The sum of those goals; 0 if one is unknown."""
+    has_met: _builtins.bool
+    """True if the meeting is over: the learner's steps are merged, and it has nobody to wait for."""
+    own_samples: _builtins.int
+    """Like num_samples, of this script's goals alone."""
     @_builtins.property
     def clock(self) -> _types_pb2.Clock:
         """The synchronizer's clock."""
@@ -2919,10 +3011,14 @@ class LeaseDataResponse(_message.Message):
         clock: _types_pb2.Clock | None = ...,
         data_length: _builtins.int | None = ...,
         granted: _abc.Iterable[Global___SourceLeases] | None = ...,
+        num_samples: _builtins.int = ...,
+        total_samples: _builtins.int = ...,
+        has_met: _builtins.bool = ...,
+        own_samples: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_data_length", b"_data_length", "clock", b"clock", "data_length", b"data_length"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_data_length", b"_data_length", "clock", b"clock", "data_length", b"data_length", "epoch", b"epoch", "granted", b"granted", "lease_id", b"lease_id", "start", b"start", "stop", b"stop"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_data_length", b"_data_length", "clock", b"clock", "data_length", b"data_length", "epoch", b"epoch", "granted", b"granted", "has_met", b"has_met", "lease_id", b"lease_id", "num_samples", b"num_samples", "own_samples", b"own_samples", "start", b"start", "stop", b"stop", "total_samples", b"total_samples"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__data_length: _TypeAlias = _typing.Literal["data_length"]  # noqa: Y015
     _WhichOneofArgType__data_length: _TypeAlias = _typing.Literal["_data_length", b"_data_length"]  # noqa: Y015

@@ -17,6 +17,12 @@ UNNAMED: Final = ""
 BY_LENGTH: Final = "unnamed-"
 """Followed by a length, it names other data for which a script has given no name."""
 
+BY_CONTENTS: Final = "contents:"
+"""Followed by a digest, it names the data of a script's own loader."""
+
+ENDLESS: Final = 1 << 48
+"""The length of a stream's source. Its positions count the batches of all its epochs."""
+
 MAX_SOURCES: Final = 1024
 """Limit on the named sources of a run. Every round record lists them."""
 
@@ -58,7 +64,7 @@ class DataSource:
         set_aside: the start and stop of the latest positions that were given up as bad records.
         suspects: likewise, the positions that scripts have failed on and that await their trials.
             The run does not record this field and the later ones.
-        is_trained: in the answer to a join, whether any of its samples are merged.
+        num_merged: in the answer to a join, its merged samples through all epochs.
         may_grow: whether a script declares that its data only ever grows at the end.
     """
 
@@ -72,13 +78,18 @@ class DataSource:
     fingerprint: str = ""
     set_aside: tuple[tuple[int, int], ...] = ()
     suspects: tuple[tuple[int, int], ...] = ()
-    is_trained: bool = False
+    num_merged: int = 0
     may_grow: bool = False
 
     @property
     def lengths(self) -> list[int]:
         """All lengths that it has had, in order."""
         return [*(length for _, length in self.growth), self.length]
+
+    @property
+    def is_endless(self) -> bool:
+        """Whether it is a stream, whose epochs only the learners find out."""
+        return self.length == ENDLESS
 
     @property
     def first_length(self) -> int:
@@ -103,6 +114,15 @@ class DataSource:
             if stop < until:
                 break
         return epoch, end
+
+    def find_stop(self, epochs: float) -> int:
+        """Returns the position after a number of epochs, which may have a fraction."""
+        stop = round(epochs * self.first_length)
+        for (position, shorter), longer in zip(self.growth, self.lengths[1:], strict=True):
+            # Appended samples lengthen the epoch in which they came, and all later ones.
+            epoch, _ = self.find_epoch(position)
+            stop += round(max(epochs - epoch, 0) * (longer - shorter))
+        return stop
 
     @property
     def details(self) -> dict[str, Any]:
@@ -200,6 +220,8 @@ def is_nameless(name: str) -> bool:
 
 def describe_source(name: str) -> str:
     """Returns the words by which a message refers to a source."""
+    if name.startswith(BY_CONTENTS):
+        return "the loader's data"
     return f"source {name!r}" if name else "the unnamed source"
 
 

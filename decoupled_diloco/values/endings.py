@@ -33,6 +33,7 @@ class RunProgress(NamedTuple):
         branch_tokens: the tokens at that step.
         num_samples: the samples that all learners have trained, if the script sets the length.
         total_samples: the samples in the passes that the script has asked for so far, or 0.
+        own_samples: the part of ``num_samples`` from the data that this learner has too.
         has_own_schedule: whether the leader has found that this branch has new data, so that its
             schedule begins at the branch.
     """
@@ -45,6 +46,7 @@ class RunProgress(NamedTuple):
     branch_tokens: int = 0
     num_samples: int = 0
     total_samples: int = 0
+    own_samples: int = 0
     has_own_schedule: bool = False
 
     def since_branch(self) -> RunProgress:

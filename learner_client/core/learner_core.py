@@ -132,6 +132,13 @@ class DueFragments:
             return tuple(p for p in due if p == following or p not in spares)
         return due
 
+    def at_rest(self) -> tuple[int, ...]:
+        """Returns the fragments that a resting learner keeps copied: as many as for a long span."""
+        count = min(self._overlap + 1 + self._num_fragments // 2, self._num_fragments)
+        return tuple(
+            (self._global_step + 1 + ahead) % self._num_fragments for ahead in range(count)
+        )
+
     def now(self) -> tuple[int, ...]:
         """Returns the due fragments, most urgent first. If the schedule is stale, it predicts."""
         if self._scheduled and self._scheduled_at >= self._global_step:
@@ -245,6 +252,7 @@ class LearnerCore:
         self._applications = [0] * num_fragments
         self._stamps: dict[int, Stamp] = {}
         self._report: StepReport | None = None
+        self._newest_report: StepReport | None = None
         for fragment, version in (versions or {}).items():
             self._adopt(fragment, version)
 
@@ -333,6 +341,11 @@ class LearnerCore:
         """Removes lost leases from the unsent report. After a restore, new ones reuse their ids."""
         if self._report is not None:
             self._report = replace(self._report, data_places=None)
+        self._newest_report = None
+
+    def repeat_report(self) -> None:
+        """Queues the newest step's report again, unless it is still unsent."""
+        self._report = self._report or self._newest_report
 
     def give_back(self, report: StepReport) -> None:
         """Puts back a report that could not be sent. It is merged with the next one."""
@@ -365,6 +378,12 @@ class LearnerCore:
         needed = self.due.take_needed(spares=self._stamps if keeps_steps else ())
         return tuple(p for p in needed if p in self._versions and self.counters.is_trained(p))
 
+    def lacks_copy(self, fragment: int) -> bool:
+        """Whether a fragment has unpushed steps, and no copy that includes them all."""
+        stamp = self._stamps.get(fragment)
+        is_current = stamp is not None and stamp.totals == self.counters.totals
+        return self.counters.is_trained(fragment) and not is_current
+
     def stamp(self, fragment: int) -> Stamp:
         """Returns the stamp for a copy made now."""
         base = self._versions[fragment]
@@ -393,6 +412,7 @@ class LearnerCore:
         step = self._local_step
         applied = self.known_global_steps
         newer = StepReport(step, 1, num_tokens, loss, step_s, overhead_s, applied, data_places)
+        self._newest_report = newer
         self._report = merge_reports(self._report, newer)
 
     def _adopt(self, fragment: int, version: Version) -> None:

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Iterator
-from typing import Any, Generic, TypeVar
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any, Final, Generic, TypeVar
 
 from decoupled_diloco.errors import Reason, UsageError
 
 T = TypeVar("T")
+
+_MAX_ATTEMPTS: Final = 3
+"""The first attempts at a batch may only find the end of an epoch, or the number of the next."""
 
 
 class Cursor(ABC, Generic[T]):
@@ -47,27 +50,50 @@ class Cursor(ABC, Generic[T]):
 
 
 class LeasedCursor(Cursor[T]):
-    """A cursor in a run with data leases. The leader holds the position, so it records none."""
+    """A cursor whose loader draws leased samples. The leader holds the position, so it has none.
 
-    def __init__(self, loader: Iterable[T]) -> None:
+    Args:
+        loader: any iterable of batches.
+        is_exhausted: returns whether the leases of the script's passes have run out.
+        batches: the first epoch, if it has begun.
+    """
+
+    def __init__(
+        self,
+        loader: Iterable[T],
+        is_exhausted: Callable[[], bool],
+        batches: Iterator[T] | None = None,
+    ) -> None:
         super().__init__(loader)
-        self._next_epoch = epoch_of(loader)
-        self._batches: Iterator[T] | None = None
+        self._is_exhausted = is_exhausted
+        self._next_epoch = epoch_of(loader) + (batches is not None)
+        self._batches = batches
 
     def next_batch(self) -> T:
-        """See `Cursor`."""
-        for _ in range(2):  # The first attempt may only find the end of an epoch.
+        """See `Cursor`. After StopIteration, it goes on if further samples have been leased."""
+        for _ in range(_MAX_ATTEMPTS):
             if self._batches is None:
-                set_epoch(self.loader, self._next_epoch)
-                self._batches = iter(self.loader)
-                self._next_epoch += 1
+                self._batches = self._open_epoch()
             try:
                 return next(self._batches)
             except StopIteration:
-                if isinstance(self.loader, Iterator):
-                    raise
                 self._batches = None
+                if self._has_ended():
+                    raise
         raise empty_loader_error()
+
+    def _open_epoch(self) -> Iterator[T]:
+        set_epoch(self.loader, self._next_epoch)
+        self._next_epoch += 1
+        return iter(self.loader)
+
+    def _has_ended(self) -> bool:
+        """Whether the loader has stopped for good, and not only at the end of an epoch."""
+        return isinstance(self.loader, Iterator) or self._is_exhausted()
+
+    def restart(self) -> None:
+        """Drops the loader's iterator. The next batch comes from a new one."""
+        self._batches = None
 
     def close(self) -> None:
         """See `Cursor`."""

@@ -22,23 +22,25 @@ _NUM_SAMPLES: Final = 16
 _CONTAINERS: Final = (list, tuple, range, np.ndarray, np.memmap, torch.Tensor, TensorDataset)
 
 
-def make_fingerprint(data: object, declared: str) -> str:
+def make_fingerprint(data: object, declared: str, length: int = 0) -> str:
     """Returns a `DataSource.fingerprint`, or an empty string if no sample can be read safely.
 
     Args:
         data: a data set or its length.
         declared: the script's own description of the data. If not empty, only this is hashed.
+        length: the samples to consider, from the first on; 0 for all.
     """
     if declared:
         return f"declared:{xxh3_64_hexdigest(declared.encode(errors='replace'))}"
     try:
-        length = len(data)  # type: ignore[arg-type]
+        length = length or len(data)  # type: ignore[arg-type]
         indices = {length * (2 * i + 1) // (2 * _NUM_SAMPLES) for i in range(_NUM_SAMPLES)}
         samples = [_to_plain(_read(data, index)) for index in sorted(indices)]
         return f"samples:{xxh3_64_hexdigest(repr(samples).encode())}"
     except Exception:  # An error of the data is the loader's to raise.
         if isinstance(data, ConcatDataset):
-            return f"parts:{xxh3_64_hexdigest(repr(data.cumulative_sizes).encode())}"
+            sizes = [size for size in data.cumulative_sizes if size <= (length or size)]
+            return f"parts:{xxh3_64_hexdigest(repr(sizes).encode())}"
         return ""
 
 

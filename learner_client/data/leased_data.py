@@ -17,6 +17,10 @@ Each source has its own `LeaseQueue`. The training loop draws samples, and `Leas
 counts them at each step, oldest first. The learner's background thread sends the result of
 `list_wishes` to the leader, and passes the answer to `on_granted`. The leader leases again whatever
 is not merged, so a sample must never count as trained too early.
+
+If the run's length is the script's, each call of ``batches`` extends the *goal* of the source that
+it draws from by some epochs. The leader leases nothing beyond that. Once it has nothing left, the
+source is *exhausted*, and a draw returns the remaining samples instead of waiting.
 """
 
 from __future__ import annotations
@@ -36,11 +40,12 @@ from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.data_sources import DataSource, describe_source, is_nameless
 from decoupled_diloco.values.versions import Incarnation
+from learner_client.data.leases.place import LAST_MEETING, Goals, Rest, ScriptPlace
 from learner_client.data.leases.prefetching import Prefetch, calling_iterator
-from learner_client.data.leases.queue import LeaseQueue
+from learner_client.data.leases.queue import LeaseQueue, StreamPlace
 from learner_client.data.leases.samples import Index, Run
 from learner_client.data.leases.sources import LeasedSources
-from learner_client.data.leases.values import Lease, LeaseProgress, SavedLeases
+from learner_client.data.leases.values import Lease, LeaseProgress, SavedLeases, Wish
 from learner_client.data.mixture import Mixture, check_same_length
 from learner_client.private_names import Warn, log_warning
 
@@ -114,6 +119,9 @@ class LeasedData:
         num_steps: the inner steps of this process.
         ignores_epochs: whether the script is known never to stop at the end of an epoch. Only then
             may the reserve of a single source include later epochs.
+        goals: the script's passes and meetings.
+        num_ahead: the newest batches that a trainer has fetched, but does not train in this step.
+        is_exhausted: whether the newest draw has reached the end of the script's passes.
         may_wait: False if the script shares the event loop that fetches the leases. The first
             leases are then fetched at the join, before the script can declare a length.
     """
@@ -136,7 +144,11 @@ class LeasedData:
         self.has_failed: Callable[[], bool] = lambda: False
         self.num_steps = 0
         self.ignores_epochs = False
+        self.goals = Goals()
+        self.num_ahead = 0
+        self.is_exhausted = False
         self.may_wait = True
+        self._last_batch = 0
         self._settings = RunSettings()
         self._is_leased = False
         self._largest_batch = 0
@@ -187,10 +199,12 @@ class LeasedData:
         shuffle_seed: int | None = None,
         give_up: Callable[[], bool] | None = None,
         mixture: Mixture | None = None,
+        is_whole: bool = False,
     ) -> list[Index] | None:
-        """Returns exactly ``num_samples`` (epoch, index) pairs, or None once the run has ended.
+        """Returns ``num_samples`` (epoch, index) pairs, or None once the run has ended.
 
         It blocks if the next lease has not arrived. This is rare, because leases are prefetched.
+        Within a call of ``batches`` that has an end, the last batch may be partial.
 
         Args:
             num_samples: the batch size.
@@ -198,6 +212,7 @@ class LeasedData:
             shuffle_seed: as for ``indices``.
             give_up: polled while waiting. If it returns True, this call returns None.
             mixture: named sources to draw from, instead of ``length`` and ``shuffle_seed``.
+            is_whole: whether to return None instead of a partial batch.
 
         Raises:
             UsageError, DilocoError: as ``indices``.
@@ -209,8 +224,11 @@ class LeasedData:
                 taken = self.take(
                     num_samples, length=length, shuffle_seed=shuffle_seed, mixture=mixture
                 )
+                if taken is not None and is_whole and len(taken) < num_samples:
+                    self.take_back(len(taken))
+                    return None
                 if taken is not None:
-                    return taken
+                    return taken or None
                 if give_up is not None and give_up():
                     return None
                 if give_up is None and (mixture is not None or self._sources.has_named):
@@ -244,21 +262,15 @@ class LeasedData:
         steps_past_epoch = self._count_steps_past_epoch(mixture)
         is_shuffled = mixture is not None or shuffle_seed is not None
         with self._lock:
-            if mixture is None:
-                shortest = self._compute_min_lease_length(num_samples)
-                queues = [self._sources.find_by_length(length, shuffle_seed, shortest)]
-                self._update_demand(num_samples, {queues[0]: 1.0}, steps_past_epoch)
-                drawn = queues * num_samples
-            else:
-                queues = self._sources.find_named(mixture.sources)
-                shares = dict(zip(queues, mixture.shares, strict=True))
-                self._update_demand(num_samples, shares, steps_past_epoch)
-                numbers = mixture.choose(sum(x.num_handed for x in queues), num_samples)
-                drawn = list(map(queues.__getitem__, numbers))
+            queues, drawn = self._choose_queues(
+                num_samples, length, shuffle_seed, mixture, steps_past_epoch
+            )
             self._follow_loader(calling_iterator())
+            if self.goals.epochs:
+                drawn = self._limit_to_goal(drawn, queues)
             counts = _count_by_queue(drawn)
-            is_ready = self._check_ready(counts)
-            if is_ready and mixture is None:
+            is_ready = self._check_ready(counts) and self.goals.is_answered
+            if is_ready and mixture is None and drawn:
                 self._sources.on_drawn_by_length(drawn[0])
             runs = self._hand_out(drawn, counts) if is_ready else {}
             finders = {queue: queue.find_samples(is_shuffled=is_shuffled) for queue in runs}
@@ -271,8 +283,8 @@ class LeasedData:
             self._on_wait(waits_for)
         if self.wants:
             self.on_want()
-        if not is_ready:
-            return None
+        if not (is_ready and drawn):
+            return [] if is_ready else None
         # Computing an epoch's shuffle may take seconds, so it must not hold the lock that
         # heartbeats need.
         if mixture is None:
@@ -284,11 +296,103 @@ class LeasedData:
         }
         return list(map(next, map(samples.__getitem__, drawn)))
 
-    def take_back(self) -> None:
-        """Lets all untrained samples be handed out again, because the loader has dropped them."""
+    def _choose_queues(
+        self,
+        num_samples: int,
+        length: int,
+        shuffle_seed: int | None,
+        mixture: Mixture | None,
+        steps_past_epoch: float | None,
+    ) -> tuple[list[LeaseQueue], list[LeaseQueue]]:
+        """Returns the queues of a batch's sources, and the queue of each of its samples."""
+        if mixture is None:
+            shortest = self._compute_min_lease_length(num_samples)
+            queues = [self._sources.find_by_length(length, shuffle_seed, shortest)]
+            self._update_demand(num_samples, {queues[0]: 1.0}, steps_past_epoch)
+            return queues, queues * num_samples
+        queues = self._sources.find_named(mixture.sources)
+        shares = dict(zip(queues, mixture.shares, strict=True))
+        self._update_demand(num_samples, shares, steps_past_epoch)
+        numbers = mixture.choose(sum(x.num_handed for x in queues), num_samples)
+        return queues, list(map(queues.__getitem__, numbers))
+
+    def _limit_to_goal(self, drawn: list[LeaseQueue], queues: list[LeaseQueue]) -> list[LeaseQueue]:
+        """Extends a source's goal at a call's first draw, and cuts a batch that goes beyond it."""
+        queue = queues[0]
+        if len(queues) > 1 or not queue.source.length:
+            raise UsageError(
+                Reason.CONFIG_CONFLICT,
+                "a mixture or endless data has no last sample at which the run could end; give the "
+                "run a length, such as --total-tokens",
+            )
+        if queue.extended_at != self.goals.num_calls:
+            queue.extended_at = self.goals.num_calls
+            listed = self._sources.listed.get(queue.name)
+            merged_epochs = listed.num_merged / listed.length if listed else 0.0
+            queue.epochs = self.goals.extend(queue.epochs, merged_epochs)
+        is_short = queue.num_ahead < len(drawn) and not queue.must_return
+        self.is_exhausted = is_short and queue.is_exhausted and not queue.awaits_growth
+        return drawn[: queue.num_ahead] if self.is_exhausted else drawn
+
+    def take_back(self, num_samples: int | None = None) -> None:
+        """Lets the newest untrained samples, or all, be handed out again."""
         with self._lock:
-            self._take_back(len(self._untrained))
-            self._prefetch = None
+            self._take_back(len(self._untrained) if num_samples is None else num_samples)
+            if num_samples is None:
+                self._prefetch = None
+
+    def list_sources(self) -> list[tuple[DataSource, bool]]:
+        """Returns the known sources of the run, and whether this process has drawn from each."""
+        with self._lock:
+            own = {name: x.source for name, x in self._sources.queues.items() if x.num_handed}
+            return [(x, name in own) for name, x in (self._sources.listed | own).items()]
+
+    def describe_nameless(self, prints: Mapping[int, str]) -> None:
+        """Takes the fingerprints of the next nameless data, by the samples that each covers."""
+        with self._lock:
+            self._sources.prints = dict(prints)
+
+    def describe_process(self, *, is_restart: bool, resumes_loop: bool) -> None:
+        """Says how the process has begun; see `LeasedSources` and `Goals`."""
+        self._sources.is_restart = is_restart
+        self.goals.resumes_loop = resumes_loop
+
+    def goal_of(self, source: DataSource) -> float:
+        """Returns the epochs of a drawn source that the script has asked for; 0 for no limit."""
+        return self._sources.queues[source.name].epochs
+
+    def describe_stream(self, source: DataSource, place: StreamPlace) -> None:
+        """Says which positions of an endless source the next leases should have."""
+        with self._lock:
+            (self._sources.queues.get(source.name) or self._sources.open(source)).stream = place
+
+    def return_reserve(self, source: DataSource, num_samples: int) -> None:
+        """Gives the leader all samples that are not handed out, and the newest ``num_samples``."""
+        with self._lock:
+            self._take_back(num_samples)
+            self._sources.queues[source.name].must_return = True
+        self.on_want()
+
+    def ask(self, rest: Rest | None = None) -> None:
+        """Sends the script's place to the leader soon, and asks again for exhausted sources."""
+        with self._lock:
+            own = self.goals
+            if rest is not None and rest.meeting == LAST_MEETING != own.rest.meeting:
+                for queue in self._sources.queues.values():  # The others may need these samples.
+                    queue.must_return = queue.num_ahead > 0
+            own.rest = rest or own.rest
+            own.is_due = True
+        self.on_want()
+
+    def end_rest(self, *, has_met: bool) -> None:
+        """Records that the learner no longer waits at a meeting."""
+        with self._lock:
+            own = self.goals
+            own.met_at = None
+            if own.rest.meeting == LAST_MEETING:
+                return  # It trains no more, so the others must not begin to wait for it again.
+            own.num_met += has_met
+        self.ask(Rest())
 
     @property
     def status(self) -> DataStatus:
@@ -337,7 +441,7 @@ class LeasedData:
         """
         if self.ignores_epochs:
             return math.inf
-        if mixture is None:
+        if mixture is None or self.goals.epochs:
             return 0.0
         if not self._settings.has_end:
             return None
@@ -359,7 +463,8 @@ class LeasedData:
             queue.per_batch = max(queue.per_batch, count)
             if queue.is_outgrown and not queue.has_old_samples(count):
                 check_same_length(queue.declared, queue.source.length)
-            if queue.num_ahead < count or self._awaits_answer(queue):
+            is_past_stop = queue.must_return and queue.stop
+            if queue.num_ahead < count or is_past_stop or self._awaits_answer(queue):
                 is_ready = False
         return is_ready
 
@@ -436,6 +541,7 @@ class LeasedData:
         runs = {queue: queue.hand_out(count) for queue, count in counts.items()}
         self._untrained += drawn
         self._num_samples += len(drawn)
+        self._last_batch = max(len(drawn), self._last_batch if self.is_exhausted else 0)
         if self._prefetch is not None:
             self._prefetch.add(len(drawn))
         self.on_hand_out(runs.get(self._default, []))
@@ -487,7 +593,10 @@ class LeasedData:
         """Does the counting of `trained`. Returns whether any of the samples' leases is lost."""
         num_handed = len(self._untrained)
         num_waiting = 0 if self._prefetch is None else self._prefetch.count_waiting()
+        num_waiting += self.num_ahead * self._last_batch
         num_trained = max(num_handed - num_waiting, 0) if num_samples is None else num_samples
+        if self.is_exhausted:  # The script may have counted a partial batch as a whole one.
+            num_trained = min(num_trained, num_handed)
         if not 0 <= num_trained <= num_handed:
             raise UsageError(
                 Reason.CONFIG_INVALID,
@@ -528,13 +637,18 @@ class LeasedData:
     def wants(self) -> bool:
         """Whether any source needs another lease, or has a reserve to give back."""
         with self._lock:
-            return any(self._find_queues_to_refill()) or bool(self._find_idle())
+            is_due = self.goals.is_due
+            return is_due or any(self._find_queues_to_refill()) or bool(self._find_idle())
 
     def _find_idle(self) -> list[LeaseQueue]:
         """Returns the queues that hold a reserve, but have gone unused for `_IDLE_SYNCS` syncs."""
         since = self._last_draw_step - _IDLE_SYNCS * self._settings.sync_interval
-        idle = (x for x in self._sources.queues.values() if x.wanted_at < since and x.has_reserve)
-        return [x for x in idle if x is not self._default or not self._should_lease_unasked()]
+        kept = self._default if self._should_lease_unasked() else None
+        return [
+            x
+            for x in self._sources.queues.values()
+            if x.must_return or (x.wanted_at < since and x.has_reserve and x is not kept)
+        ]
 
     def drop_idle_reserves(self) -> dict[DataSource, list[Lease]]:
         """Removes and returns the reserves of the sources that the script no longer reads.
@@ -542,18 +656,22 @@ class LeasedData:
         The leader must be told of them before the next lease request, or at the next join.
         """
         with self._lock:
-            return {x.source: x.drop_reserve() for x in self._find_idle()}
+            dropped = {x.source: x.drop_reserve() for x in self._find_idle()}
+            self._lock.notify_all()
+            return {source: leases for source, leases in dropped.items() if leases}
 
     def _find_queues_to_refill(self) -> Iterator[LeaseQueue]:
         """Yields the queues that run low, or whose source or seed the leader has yet to record."""
         sources = self._sources
         num_sources = sources.count
-        if not self._is_leased:
+        if not self._is_leased or self.goals.rest.meeting == LAST_MEETING:
             return
         for queue in sources.queues.values():
             is_default = queue is self._default
             if queue.is_outgrown:
                 continue  # Further leases might hold samples that the script lacks.
+            if queue.is_exhausted and not self.goals.is_due:
+                continue
             if queue.share or (is_default and self._should_lease_unasked()):
                 if queue.runs_low(num_sources) or self._awaits_answer(queue):
                     yield queue
@@ -565,16 +683,41 @@ class LeasedData:
         # The first lease fixes the run's length for good, so wait until the length is known. A
         # script that cannot wait for leases needs them in advance regardless.
         sources = self._sources
-        return not self.may_wait or (sources.is_default_taken and not sources.has_named)
+        is_endless = not (self._settings.epochs or self.goals.epochs)  # Or its goal is unknown.
+        return is_endless and (
+            not self.may_wait or (sources.is_default_taken and not sources.has_named)
+        )
 
-    def list_wishes(self) -> dict[DataSource, int]:
-        """Returns the sources that need another lease, each with the length to ask for."""
+    def list_wishes(self) -> list[Wish]:
+        """Returns a wish for each source that needs another lease."""
         with self._lock:
             num_sources = self._sources.count
-            return {
-                queue.make_wish(): queue.choose_length(self._settings, num_sources)
+            return [
+                queue.make_wish(queue.choose_length(self._settings, num_sources))
                 for queue in self._find_queues_to_refill()
-            }
+            ]
+
+    def take_place(self, *, has_wishes: bool) -> ScriptPlace | None:
+        """Returns the script's place for the next request; None if there is nothing to tell."""
+        with self._lock:
+            own = self.goals
+            goals = self._list_goals()
+            is_due = own.is_due or (has_wishes and (goals or own.rest.meeting))
+            own.is_due = False
+            return ScriptPlace(goals, own.num_met, own.rest) if is_due else None
+
+    def _list_goals(self) -> dict[str, int]:
+        return {name: queue.goal for name, queue in self._sources.queues.items() if queue.epochs}
+
+    def on_place_answered(self, place: ScriptPlace, met_at: int | None) -> None:
+        """Applies the answer to a place. ``met_at`` is the global step if its meeting is over."""
+        with self._lock:
+            # The answer may have changed a goal, by granting a growth.
+            self.goals.is_due |= place.goals != self._list_goals()
+            self.goals.is_answered |= place.goals == self._list_goals()
+            if place.rest[:2] == self.goals.rest[:2] and self.goals.met_at is None:
+                self.goals.met_at = met_at
+            self._lock.notify_all()
 
     def find_script_seed(self, name: str) -> str:
         """Returns the script's shuffle seed for unnamed data, or "" for a named source."""
@@ -607,7 +750,7 @@ class LeasedData:
         """
         with self._lock:
             for source, leases in granted.items():
-                queue = self._sources.on_answered(source)
+                queue = self._sources.on_answered(source, has_lease=bool(leases))
                 for lease in leases:
                     queue.add(lease)
                 self._num_leases += len(leases)

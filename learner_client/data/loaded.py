@@ -25,7 +25,6 @@ class JoinResult(NamedTuple):
 
     Attributes:
         share: the index of this rank's part of the data, and the number of such parts in the run.
-        is_leased: whether the run leases its data, so that the leases hold the position.
         has_checkpoints: whether the learner saves the script's state.
         restores_itself: whether the script has declared that it restores its state by itself.
         resumes: whether the service ``data_position`` is on.
@@ -36,7 +35,6 @@ class JoinResult(NamedTuple):
     share: tuple[int, int] = (0, 1)
     run_uid: str = ""
     is_branch: bool = False
-    is_leased: bool = False
     has_checkpoints: bool = True
     restores_itself: bool = False
     resumes: bool = True
@@ -74,7 +72,7 @@ class LoadedPosition:
     def join(self, joined: JoinResult) -> None:
         """Stores the join's result. Call it between `load_state_dict` and `load_from_leader`."""
         self.joined = joined
-        if self.loaded_record.shard not in (None, joined.shard) and not joined.is_leased:
+        if self.loaded_record.shard not in (None, joined.shard):
             # A branch has given this learner another shard, so the positions are of other data.
             self._record_step = 0
             self._load(Record(positions=[], sources=None, trainer=self.trainer))

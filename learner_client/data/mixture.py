@@ -46,13 +46,14 @@ class Source:
         block_size: shuffles blocks of this many consecutive samples, and then the samples of a few
             blocks at a time, so that a learner reads few files at once. 0 shuffles single samples.
         open_blocks: the number of blocks whose samples are mixed at a time.
-        was_unnamed: continues the data that the run has leased without a name, if it has any.
-        may_grow: declares that samples are only ever appended. If the data is longer than the run
-            has recorded, the source then continues. The new samples precede all repeats, unless a
+        was_unnamed: continues the data that the run has leased without a name, even if its length
+            is not the same.
+        may_grow: declares that samples are only ever appended, where the run cannot compare them.
+            Longer data then continues its source. The new samples precede all repeats, unless a
             learner already holds or has trained a lease in the next epoch.
         fingerprint: any text that tells this data from other data, such as its files' names in
-            order. With leases, a site whose text differs gets a warning. Without it, sites compare
-            a few samples of arrays, lists and Hugging Face datasets.
+            order. With leases, a site whose text differs is refused. Without it, sites compare a
+            few samples.
     """
 
     data: Any
@@ -79,6 +80,7 @@ class Mixture:
 
     Attributes:
         sources: in the order of ``lengths``. One that continues nameless data has a ``given_name``.
+        data: each one's data set, or its length.
         offsets: the index of each one's first sample.
         shares: each one's share of the samples, at first in proportion to its length.
 
@@ -93,9 +95,17 @@ class Mixture:
                 "further data sets into one source"
             )
         self.sources = [_make_source(name, data, seed) for name, data in lengths.items()]
+        self.data = [x.data if isinstance(x, Source) else x for x in lengths.values()]
         self.offsets = [0, *itertools.accumulate(x.length for x in self.sources[:-1])]
         self.shares: list[float] = []
         self.set_weights({x.name: x.length for x in self.sources})
+
+    @classmethod
+    def of(cls, source: DataSource) -> Mixture:
+        """Returns the mixture of a single source that the library has declared."""
+        mixture = cls({source.name: source.length})
+        mixture.sources = [source]
+        return mixture
 
     def set_weights(self, weights: Mapping[str, float]) -> None:
         """Sets the shares in proportion to weights by name. A missing name has the weight 0.
@@ -121,6 +131,8 @@ class Mixture:
 
     def choose(self, first: int, count: int) -> list[int]:
         """Returns an index into `sources` for each of ``count`` samples, from ``first`` on."""
+        if len(self.sources) == 1:
+            return [0] * count
         # The product wraps around at 2**64, which leaves its fractional part.
         turns = np.arange(first + 1, first + 1 + count, dtype=np.uint64) * _GOLDEN_STEP
         points = (turns >> np.uint64(11)) / 2.0**53  # A float holds 53 bits, so all stay below 1.
@@ -145,6 +157,16 @@ def check_same_length(declared: DataSource, recorded: int) -> None:
         Reason.CONFIG_CONFLICT,
         f"{describe_source(declared.given_name or declared.name)} has {recorded} samples in this "
         f"run, and {declared.length} here; {remedy}",
+    )
+
+
+def other_samples_error(declared: DataSource) -> UsageError:
+    """Returns the error for a named source whose samples are not those that the run has leased."""
+    return UsageError(
+        Reason.DATA_MISMATCH,
+        f"{describe_source(declared.given_name or declared.name)} has other samples here than in "
+        "the run, or another order, so some would repeat and others stay unread. Give every site "
+        "the same files, sort their list, and let new files come last; or give new data a new name",
     )
 
 

@@ -8,16 +8,13 @@ shard begins with it; see `loaded`.
 A position that no loader of this process claims stays in later records, because the script may yet
 open its loader. It is then *idle*.
 
-In a run with data leases the leader holds the position. Its loaders are read by a `LeasedCursor`,
-and the code that recognizes and resumes loaders is not even imported.
+The leader holds the position of leased data, so that is not in the record.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
-from learner_client.data.cursor import Cursor, LeasedCursor
 from learner_client.data.loaded import LoadedPosition
 from learner_client.data.novelty import has_only_new_data
 from learner_client.data.record import EncodedPosition, LoaderPosition, Record, RecordEncoder
@@ -25,8 +22,6 @@ from learner_client.private_names import Warn, log_warning
 
 if TYPE_CHECKING:
     from learner_client.data.loaders.resuming import RecordedLoaders
-
-T = TypeVar("T")
 
 _MAX_UNCLAIMED: Final = 16
 """Positions that are kept for loaders that this process has not opened, such as a later stage's."""
@@ -51,7 +46,6 @@ class DataPosition(LoadedPosition):
         self._warn = warn
         self._encoder = RecordEncoder()
         self._loaders: RecordedLoaders | None = None
-        self._leased_cursors: list[LeasedCursor[Any]] = []
 
     @property
     def loaders(self) -> RecordedLoaders:
@@ -62,40 +56,22 @@ class DataPosition(LoadedPosition):
             self._loaders = RecordedLoaders(self, self._warn)
         return self._loaders
 
-    def open(self, loader: Iterable[T], start: int | None, shuffle_seed: int | None) -> Cursor[T]:
-        """Returns the cursor for a call of ``batches``, which has not started the loader yet."""
-        if not self.joined.is_leased or start or shuffle_seed is not None:
-            return self.loaders.add(loader, start, shuffle_seed)
-        cursor = LeasedCursor(loader)
-        self._leased_cursors = [x for x in self._leased_cursors if not x.is_closed] + [cursor]
-        return cursor
-
     def on_step(self, local_step: int) -> None:
         """Records the data that feeds the training, at the end of the step with this number."""
         self._record_step = local_step
         if self._loaders is not None:
             self._loaders.end_step()
-        is_leased = self.joined.is_leased
-        if is_leased and self.has_stepped and not self.trainer:
-            return  # With leases, only a trainer's values change the record after the first step.
         if not self.has_stepped:
             self.unclaimed = [x.as_idle() for x in self.unclaimed]
             self.bare_count = None
             self.has_stepped = True
-        if not is_leased:
-            self.sources.on_step()
+        self.sources.on_step()
         self._encode_record()
 
     @property
     def num_passes(self) -> float | None:
         """The epochs of the least-read recorded loader that feeds the training, if any."""
         return None if self._loaders is None else self._loaders.num_passes
-
-    @property
-    def is_fed_by_loader(self) -> bool:
-        """Whether a loader that was given to the learner feeds the training."""
-        is_reading = (x.has_begun and not x.is_closed for x in self._leased_cursors)
-        return any(is_reading) or self.num_passes is not None
 
     # -- saving ----------------------------------------------------------------------------
 
@@ -120,7 +96,7 @@ class DataPosition(LoadedPosition):
         """Renews `encoded`. Until the first step, it restates the previous process's record."""
         joined = self.joined
         if self.has_stepped:
-            positions = [] if joined.is_leased else self._list_positions()
+            positions = self._list_positions()
             counts = self.sources.to_record()
             record = Record(positions, counts, self.trainer, joined.run_uid, joined.shard)
             if self.has_new_data is None and self.is_inherited:

@@ -14,18 +14,21 @@ counts the samples that a sampler has drawn, through all epochs.
 from __future__ import annotations
 
 import functools
+import weakref
 import zlib
-from collections.abc import Iterator, Mapping, Sequence, Sized
+from collections.abc import Callable, Iterator, Mapping, Sequence, Sized
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeGuard
 
 from torch.utils.data import Sampler
 
 from decoupled_diloco.errors import Reason, UsageError
+from learner_client.data.comparing import compare_with_run
+from learner_client.data.dividing import is_map_style
 from learner_client.data.leases.prefetching import check_support
 from learner_client.data.mixture import Mixture
 from learner_client.data.mixture import Source as Source  # noqa: PLC0414 - its public path
 from learner_client.data.order import SampleOrder, make_shard_order
-from learner_client.data.sources import SourceMeter
+from learner_client.data.sources import SourceCounts, SourceMeter
 from learner_client.integrations.shares import (
     check_enough,
     counts_of,
@@ -233,6 +236,7 @@ class FleetBatchSampler(Sampler[list[int]]):
         self._num_unreported = 0
         """The leased batches of this pass that no trainer has counted by `_count_trained`."""
         self._forecast: Forecast | None = None
+        self._loader: Callable[[], object] | None = None
         self._meter = self._make_meter(name, batch_size * batches_per_step, contents)
         if self._mixture is not None and has_joined(learner):  # Or else the first batch checks it.
             check_sources(self._learner, self._mixture)
@@ -288,8 +292,14 @@ class FleetBatchSampler(Sampler[list[int]]):
 
     def _make_meter(self, name: str, per_step: int, contents: int) -> SourceMeter:
         # A reference back to the sampler would keep both alive until the next garbage collection.
-        reader = self._reader
-        return SourceMeter(name, per_step, lambda: counts_of(learner_of(reader)), contents=contents)
+        return SourceMeter(
+            name, per_step, functools.partial(_locate, self._reader), contents=contents
+        )
+
+    def read_by(self, loader: object) -> None:
+        """Learns which loader loads its indices, through which it can compare the samples."""
+        if is_map_style(loader) and loader.batch_sampler is self:  # type: ignore[attr-defined]
+            self._loader = weakref.ref(loader)
 
     def _count_trained(self) -> int:
         """Returns the leased samples of the oldest batch that a trainer has not counted, or 0.
@@ -317,6 +327,10 @@ class FleetBatchSampler(Sampler[list[int]]):
     def _draw_leased(self) -> Iterator[list[int]]:
         check_support(self._learner._script.warn)  # Warns if prefetching cannot be observed.
         self._num_unreported = 0
+        if self._learner.trainer_record.is_root:
+            loader = self._loader and self._loader()
+            compare_with_run(self._learner._root.data, self._mixture or self._length, loader)
+        self._loader = None
         while True:
             self._update_weights()
             batch = self._learner.data.batch(
@@ -383,6 +397,14 @@ class FleetBatchSampler(Sampler[list[int]]):
                 own_indices[order(len(own_indices), epoch=epoch, seed=self._seed)[at]]
                 for epoch, at in positions
             ]
+
+
+def _locate(reader: Learner | Island | LearnerCallback) -> tuple[SourceCounts, int]:
+    """Returns the counts of a sampler's fixed shard. Raises ``UsageError`` if it has none."""
+    learner = learner_of(reader)
+    if learner.settings.data_mode == "leases":
+        raise UsageError(Reason.CONFIG_CONFLICT, "the leases hold the sampler's position")
+    return counts_of(learner)
 
 
 def is_fleet_sampler(batches: object) -> TypeGuard[FleetBatchSampler]:

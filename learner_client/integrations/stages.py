@@ -182,7 +182,7 @@ def _list_recorded(learner: Learner | Island) -> dict[str, DataSource]:
     """Returns the run's sources by name. With leases, only rank 0 knows them and picks samples."""
     listed = learner._position.sources.named.listed
     if learner.settings.data_mode == "leases" and learner.trainer_record.is_root:
-        listed = learner._root.data._sources.listed
+        listed = [source for source, _ in learner._root.data.list_sources()]
     return {source.given_name or source.name: source for source in listed if source.length}
 
 

@@ -3,19 +3,26 @@
 from __future__ import annotations
 
 import contextlib
+import functools
+import time
 from bisect import bisect_right
 from collections import Counter
 from collections.abc import Callable, Iterator
-from typing import Final
+from typing import Final, TypeVar
 
 from decoupled_diloco.errors import Reason, UsageError
 from learner_client.data.leased_data import LeasedData, check_not_in_worker
-from learner_client.data.leases.samples import Index
+from learner_client.data.leases.samples import Index, deal
 from learner_client.data.mixture import Mixture
 from learner_client.island.data_parallel import BatchGroups
 from learner_client.island.rpc.ranks import Ranks
 
+T = TypeVar("T")
+
 _GOLDEN_STEP: Final = (5**0.5 - 1) / 2
+_READERS_KEY: Final = "diloco/readers"
+_GATHERING_S: Final = 60.0
+_POLL_S: Final = 0.01
 
 
 class BlockDealer:
@@ -56,6 +63,7 @@ class IslandData:
 
     Attributes:
         ignores_epochs: as in ``LeasedData``. The value on rank 0 counts.
+        group: the index of this rank's group, and the number of groups.
     """
 
     def __init__(
@@ -71,6 +79,8 @@ class IslandData:
         self._on_end = on_end
         self._dealer = BlockDealer()
         self.ignores_epochs = False
+        own_group = next(i for i, group in enumerate(batch_groups) if ranks.rank in group)
+        self.group = own_group, len(batch_groups)
         # A rank reports its failure on a separate connection, because rank 0 may be inside a
         # collective then. Rank 0 checks that connection when it leaves the run.
         self._failures = ranks.new_star()
@@ -96,18 +106,46 @@ class IslandData:
             raise UsageError(Reason.CONFIG_INVALID, f"num_samples by rank is {sizes}; at least 0")
         group_sizes = [max(sizes[rank] for rank in group) for group in self._batch_groups]
         # Rank 0 draws the samples of all groups, and broadcasts them.
-        samples = self._ranks.on_root(
-            lambda: self._take(sum(group_sizes), length, shuffle_seed, mixture), may_wait=True
+        samples = self.on_root(
+            lambda leased: self._take(leased, sum(group_sizes), length, shuffle_seed, mixture)
         )
         if samples is None:
             self._on_end()
             return None
-        own_group = next(
-            i for i, group in enumerate(self._batch_groups) if self._ranks.rank in group
-        )
-        start = sum(group_sizes[:own_group])
-        # The broadcast's JSON has turned the pairs into lists.
-        return [(epoch, index) for epoch, index in samples[start : start + num_samples]]
+        own = deal(samples, group_sizes, self.group[0])[:num_samples]
+        return [(epoch, index) for epoch, index in own]  # JSON has turned the pairs into lists.
+
+    def on_root(self, work: Callable[[LeasedData], T]) -> T:
+        """Runs ``work`` on rank 0's leases, and returns its JSON result on all ranks."""
+
+        def run() -> T:
+            leased = self._leased()
+            leased.ignores_epochs = self.ignores_epochs
+            # Only `note_failure` sends on that connection, so any message means a failure.
+            leased.has_failed = lambda: self._has_failed or self._failures.has_unread()
+            return work(leased)
+
+        return self._ranks.on_root(run, may_wait=True)
+
+    @functools.cached_property
+    def are_all_reading(self) -> bool:
+        """Whether every rank calls ``batches``. Some scripts send one rank's batches to the others.
+
+        Such ranks never get here, so this is no collective. The first to know decides for all.
+        """
+        store = self._ranks.group.get_group_store()
+        give_up = time.monotonic() + _GATHERING_S
+        count = store.add(_READERS_KEY, 1)
+        while count < self._ranks.world_size and time.monotonic() < give_up:
+            time.sleep(_POLL_S)
+            count = store.add(_READERS_KEY, 0)
+        own = "all" if count == self._ranks.world_size else "some"
+        return store.compare_set(f"{_READERS_KEY}/decided", "", own) == b"all"
+
+    def share(self, value: T) -> list[T]:
+        """Returns the JSON value of the first rank in each group. A collective."""
+        values = self._ranks.reduce("batches", value, combine=list)
+        return [values[min(group)] for group in self._batch_groups]
 
     def indices(self, *, length: int = 0, shuffle_seed: int | None = None) -> Iterator[Index]:
         """Yields (epoch, index) until the run ends. Each sample costs one collective call."""
@@ -126,13 +164,14 @@ class IslandData:
             self._failures.send(True)
 
     def _take(
-        self, num_samples: int, length: int, shuffle_seed: int | None, mixture: Mixture | None
+        self,
+        leased: LeasedData,
+        num_samples: int,
+        length: int,
+        shuffle_seed: int | None,
+        mixture: Mixture | None,
     ) -> list[Index] | None:
         """Draws samples from the learner's leases, on rank 0. Returns None after the run."""
-        leased = self._leased()
-        leased.ignores_epochs = self.ignores_epochs
-        # Only `note_failure` sends on that connection, so any message means a failure.
-        leased.has_failed = lambda: self._has_failed or self._failures.has_unread()
         samples = leased.batch(
             num_samples, length=length, shuffle_seed=shuffle_seed, mixture=mixture
         )

@@ -147,7 +147,7 @@ class Island(Participant):
         rank: this process's rank. Only rank 0 joins and reports.
         world_size: number of ranks.
         data_parallel: this rank's data-parallel rank, and the number of such ranks.
-        data: this rank's samples, in a run with ``data_mode = leases``.
+        data: this rank's leased samples.
 
     Raises:
         UsageError: the model or the arguments are invalid, or there is no process group.
@@ -246,9 +246,9 @@ class Island(Participant):
                 ranks, parts_of(model), given=None, blocks=blocks
             )
             self._batch_groups = groups
-            own_group = next(index for index, group in enumerate(groups) if ranks.rank in group)
-            self.data_parallel = own_group, len(groups)
             self.data = IslandData(ranks, groups, lambda: self._root.data, self._share_state)
+            self.data_parallel = self.data.group
+            self._passes = self._create_passes(self.data)
             if (own_state := inner_state or hooks.inner_state) is not None:
                 registry_arguments = (
                     module,
@@ -303,6 +303,11 @@ class Island(Participant):
 
     def close(self, reason: str = "done", timeout_s: float = CLOSE_S) -> None:
         """Leaves like ``Learner.close``. All ranks must call it."""
+        try:
+            self._meet_at_end(reason)
+        except BaseException:
+            self._leave("failed at its last sync", timeout_s)
+            raise
         self._parameters.settle()
         self._stop_comparing()
         # The last checkpoint needs all ranks, so they follow rank 0's orders while it closes.

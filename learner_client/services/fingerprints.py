@@ -13,7 +13,7 @@ import os
 import sys
 import threading
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from types import CodeType, FrameType
 from typing import Final
 
@@ -55,17 +55,19 @@ class SameBatches:
         model = self._script.model
         if session is None or self._script.options.is_local or not isinstance(model, nn.Module):
             return
-        # The leader hands out leased data, and rightly hands out a lost lease again.
-        if session.view.settings.data_mode == "shards":
-            self._recorder = OpeningRecorder(session.view.local_step)
-            self._fingerprints.start(model, self._script.warn)
+        self._recorder = OpeningRecorder(session.view.local_step)
+        self._fingerprints.start(model, self._script.warn)
 
     def on_batch(self, batch: object) -> None:
         """Keeps a sample, in case the model's inputs cannot be seen."""
         self._fingerprints.on_batch(batch)
 
-    def before_step(self) -> None:
+    def before_step(self, is_leased: Callable[[], bool]) -> None:
         """Puts the opening into the step's report, and the learner's first into its checkpoints."""
+        # The leader hands out leased data, and rightly hands out a lost lease again.
+        if self._recorder is not None and is_leased():
+            self._recorder = None
+            self._fingerprints.stop()
         if (recorder := self._recorder) is None:
             return
         for fingerprint in self._fingerprints.after_step():

@@ -79,6 +79,7 @@ class Exchange:
         self._core: LearnerCore | None = None
         self._final_global_step = 0  # 0 until the leader has announced the run's end.
         self._run_tokens = 0
+        self._run_samples = (0, 0, 0)
         self.grant: Grant | None = None
         self.layout: Layout | None = None
         self.run_progress = RunProgress()
@@ -181,6 +182,12 @@ class Exchange:
             with self._lock:
                 self._has_own_schedule = is_own
                 self._renew_progress()
+
+    def on_samples_counted(self, num_samples: int, total_samples: int, own: int = 0) -> None:
+        """Records the progress of a run whose length is the script's. Either thread may call it."""
+        with self._lock:
+            self._run_samples = num_samples, total_samples, own
+            self._renew_progress()
 
     def on_watch_ended(self) -> None:
         """Records that updates may be missed from now on, until a new stream has caught up."""
@@ -330,6 +337,33 @@ class Exchange:
             self._captures.drop_all(but=core.due.now())
             return [self._captures.allocate(x, keeps_steps=keeps_steps) for x in due]
 
+    def prepare_last_captures(self) -> list[Capture]:
+        """Like `prepare_captures` for a learner that rests, whose copies stay current."""
+        with self._lock:
+            due = self.core.due.at_rest()
+            self._captures.drop_all(but=due)
+            lacking = filter(self.core.lacks_copy, due)
+            return [self._captures.allocate(x, keeps_steps=False) for x in lacking]
+
+    def list_owed(self) -> tuple[int, ...]:
+        """Returns the fragments with steps that no accepted push has."""
+        with self._lock:
+            return tuple(filter(self.core.counters.is_trained, self._bases))
+
+    def holds_updates_to(self, global_step: int) -> bool:
+        """Whether the model has the updates of all rounds up to a global step."""
+        with self._lock:
+            steps = self.core.known_global_steps
+        # The fragments are merged in turn, and their updates may arrive in any order.
+        return all(step + len(steps) > global_step for step in steps if step) and (
+            sum(map(bool, steps)) >= min(global_step, len(steps))
+        )
+
+    def repeat_report(self) -> None:
+        """Queues the newest step's report again. A leader that has it already ignores it."""
+        with self._lock:
+            self.core.repeat_report()
+
     def offer_copy(self, capture: Capture) -> None:
         """Makes a copy available to pushes. An incomplete copy must have its ``wait`` set."""
         with self._lock:
@@ -410,5 +444,8 @@ class Exchange:
             total_tokens=settings.total_tokens,
             branch_step=branch_step,
             branch_tokens=branch_tokens,
+            num_samples=self._run_samples[0],
+            total_samples=self._run_samples[1],
+            own_samples=self._run_samples[2],
             has_own_schedule=self._has_own_schedule,
         )

@@ -24,7 +24,6 @@ from torch import Tensor
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Fragment, Layout
-from decoupled_diloco.settings import RunSettings
 from learner_client.checkpoint.saved_state import ResumePoint, SnapshotCut
 from learner_client.checkpoint.snapshots import SnapshotExchange
 from learner_client.checkpoint.training_state import TrainingState
@@ -163,6 +162,12 @@ class Boundary:
         self.copy_due()
         return is_captured
 
+    def cross_at_rest(self) -> tuple[int, ...]:
+        """Writes updates and copies fragments without a step. Returns those yet to be pushed."""
+        self._write_or_void(self._exchange.take_updates(), LeaseProgress())
+        self._copy(self._exchange.prepare_last_captures())
+        return self._exchange.list_owed()
+
     def _write_or_void(self, updates: list[Update], progress: LeaseProgress) -> None:
         """Writes updates, then discards the local progress if it must not be merged."""
         self.write(updates)
@@ -189,7 +194,10 @@ class Boundary:
 
     def copy_due(self) -> None:
         """Copies the fragments that the synchronizer will pull next."""
-        for capture in self._exchange.prepare_captures():
+        self._copy(self._exchange.prepare_captures())
+
+    def _copy(self, captures: list[Capture]) -> None:
+        for capture in captures:
             self._model.capture(self._layout().fragments[capture.stamp.fragment], capture)
             # This drops the fragment's earlier copy, whose pinned memory the next one reuses.
             self._exchange.offer_copy(capture)
@@ -239,18 +247,18 @@ class Boundary:
                 return is_done
             self._exchange.wait_for_updates(_POLL_S)
 
-    def begin(self, saved: ResumePoint | None, settings: RunSettings) -> None:
+    def begin(self, saved: ResumePoint | None) -> None:
         """Writes the published parameters before the first step, and resumes a saved state."""
         self._exchange.trace.begin(None if saved is None else saved.trace)
         self.write(self._exchange.take_updates())
         if saved is not None:
-            self._resume(saved, settings)
+            self._resume(saved)
 
-    def _resume(self, saved: ResumePoint, settings: RunSettings) -> None:
+    def _resume(self, saved: ResumePoint) -> None:
         """Resumes at the boundary at which a state was saved."""
         is_void = saved.leases is None or self._exchange.is_void(LeaseProgress())
         # With leases, the samples behind the local progress are reassigned to other learners.
-        if saved.is_void or (settings.data_mode == "leases" and is_void):
+        if saved.is_void or (self._data.list_sources() and is_void):
             self.write_published()
             self._exchange.on_progress_discarded()
         if saved.cut is not None:

@@ -1,6 +1,7 @@
 """Fetches data leases in the background, before they are needed.
 
 A request either has *wishes*, which ask for more samples of some sources, or returns unused leases.
+In a run whose length is the script's, it also states the script's place, or nothing but that.
 
 `Leaser.run` lasts for one connection. It sleeps until the training thread draws samples and sets
 ``wanted``, and then sends requests, one at a time, until no source runs low. The `Leaser` outlasts
@@ -14,12 +15,17 @@ from typing import Final
 
 from decoupled_diloco.compat.wire import with_flags
 from decoupled_diloco.errors import DilocoError, Reason
-from decoupled_diloco.rpc.data_sources import source_to
 from decoupled_diloco.rpc.wire import incarnation_to, malformed
 from decoupled_diloco.v1 import synchronizer_pb2
 from learner_client.core.retry import Backoff
 from learner_client.state.grants import Grant
-from learner_client.sync.lease_messages import source_leases_from, source_leases_to
+from learner_client.sync.lease_messages import (
+    place_from,
+    place_to,
+    source_leases_from,
+    source_leases_to,
+    wish_to,
+)
 from learner_client.sync.link import LearnerLink
 
 _RETRIED: Final = frozenset({Reason.UNAVAILABLE, Reason.STARTING, Reason.DRAINING})
@@ -42,7 +48,7 @@ class Leaser:
         self.wanted = asyncio.Event()
 
     async def run(self, grant: Grant) -> None:
-        """Fetches leases until the connection is lost. With fixed shards it returns at once.
+        """Fetches leases until the connection is lost.
 
         Raises:
             DilocoError: an error that retrying the request cannot fix.
@@ -50,7 +56,7 @@ class Leaser:
         incarnation = incarnation_to(grant.incarnation)
         if self._unanswered is not None and self._unanswered.incarnation != incarnation:
             self._unanswered = None  # The learner has been admitted anew since it asked.
-        while grant.settings.data_mode == "leases":
+        while True:
             self.wanted.clear()
             # An unanswered request is repeated unchanged, and so gets the same leases. If one went
             # missing, the leader would count it as trained once this learner reports a later one.
@@ -58,9 +64,11 @@ class Leaser:
                 self._unanswered = request
                 response = await self._send(request)
                 self._unanswered = None
-                if request.returned:  # It asked for nothing.
-                    continue
-                if not self._accept(request, response):
+                is_new = self._accept(request, response)
+                if request.HasField("place"):
+                    self._accept_place(request.place, response)
+                # A wish with a stop is not repeated until the script asks.
+                if not is_new and not all(wish.stop for wish in request.wishes):
                     self._link.data.waits("a step report; this learner holds too many leases")
                     await self._link.runtime.sleep(_REFUSED_PAUSE_S)
             await self.wanted.wait()
@@ -69,8 +77,9 @@ class Leaser:
         """Returns a request that gives back unused leases, or else asks for more, or else None."""
         data = self._link.data
         returned = data.drop_idle_reserves()
-        wishes = {} if returned else data.list_wishes()
-        if not (returned or wishes):
+        wishes = [] if returned else data.list_wishes()
+        place = None if returned else data.take_place(has_wishes=bool(wishes))
+        if not (returned or wishes or place):
             return None
         request = synchronizer_pb2.LeaseDataRequest(
             learner_id=self._link.identity.learner_id,
@@ -79,16 +88,19 @@ class Leaser:
             clock=self._link.clock(),
             data_length=data.length,
             returned=source_leases_to(returned),
-            wishes=[
-                synchronizer_pb2.LeaseWish(
-                    source=source_to(source),
-                    num_samples=num_samples,
-                    script_seed=data.find_script_seed(source.name),
-                )
-                for source, num_samples in wishes.items()
-            ],
+            wishes=[wish_to(x, data.find_script_seed(x.source.name)) for x in wishes],
+            place=None if place is None else place_to(place),
         )
         return with_flags(request)
+
+    def _accept_place(
+        self, sent: synchronizer_pb2.ScriptPlace, response: synchronizer_pb2.LeaseDataResponse
+    ) -> None:
+        if sent.goals:
+            counts = response.num_samples, response.total_samples, response.own_samples
+            self._link.exchange.on_samples_counted(*counts)
+        met_at = response.clock.own_step if response.has_met else None
+        self._link.data.on_place_answered(place_from(sent), met_at)
 
     async def _send(
         self, request: synchronizer_pb2.LeaseDataRequest

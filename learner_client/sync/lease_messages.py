@@ -12,7 +12,8 @@ from decoupled_diloco.rpc.data_sources import source_from, source_to
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.values.data_sources import UNNAMED, DataSource, LeasePlaces
 from decoupled_diloco.values.packed_places import PackedPlaces
-from learner_client.data.leases.values import Lease
+from learner_client.data.leases.place import Rest, ScriptPlace
+from learner_client.data.leases.values import Lease, Wish
 
 _BySource = Mapping[DataSource, Sequence[Lease]]
 
@@ -34,6 +35,23 @@ def source_leases_to(leases: _BySource) -> list[pb.SourceLeases]:
         pb.SourceLeases(source=source_to(source), leases=map(_lease_to, of_source))
         for source, of_source in leases.items()
     ]
+
+
+def wish_to(wish: Wish, script_seed: str) -> pb.LeaseWish:
+    """Returns the message of a wish."""
+    fields = wish._asdict() | {"source": source_to(wish.source)}
+    return pb.LeaseWish(script_seed=script_seed, **fields)
+
+
+def place_to(place: ScriptPlace) -> pb.ScriptPlace:
+    """Returns the message of a script's place."""
+    return pb.ScriptPlace(goals=place.goals, num_met=place.num_met, **place.rest._asdict())
+
+
+def place_from(message: pb.ScriptPlace) -> ScriptPlace:
+    """Reads a script's place."""
+    rest = Rest(message.meeting, message.local_step, tuple(message.owed))
+    return ScriptPlace(dict(message.goals), message.num_met, rest)
 
 
 def add_claims(request: pb.JoinRequest, claims: _BySource, unnamed_length: int) -> None:

@@ -7,6 +7,7 @@ run's model, so it never reads, hashes or writes a weight, and the loop keeps it
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Final
 
 from decoupled_diloco.errors import Reason, UsageError
@@ -27,8 +28,12 @@ _NO_DIGEST: Final = bytes(DIGEST_BYTES)
 """No published copy has it, so a fleet replaces the weights of a state that was saved alone."""
 
 
-def local_settings(mode: str, settings: RunSettings | None) -> RunSettings | None:
+def local_settings(
+    mode: str, settings: RunSettings | None, *, is_alone: bool = False
+) -> RunSettings | None:
     """Returns the settings of a local run, or None in fleet mode.
+
+    A script that ``is_alone`` without having asked for that sets its own length, as in a fleet.
 
     Raises:
         UsageError: ``CONFIG_INVALID`` for another mode, ``CONFIG_CONFLICT`` for settings that
@@ -37,18 +42,14 @@ def local_settings(mode: str, settings: RunSettings | None) -> RunSettings | Non
     if mode not in ("fleet", "local"):
         raise UsageError(Reason.CONFIG_INVALID, f"mode is {mode!r}; one of fleet, local")
     if settings is None:
-        return RunSettings(num_learners=1) if mode == "local" else None
+        alone = RunSettings(num_learners=1, data_mode="shards", epochs=int(is_alone))
+        return alone if mode == "local" else None
     if mode == "fleet":
         raise UsageError(
             Reason.CONFIG_CONFLICT,
             'settings are for mode="local"; give those of a fleet to its synchronizer',
         )
-    if settings.data_mode != "shards":
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
-            'mode="local" cannot lease data; use data_mode = shards, or a synchronizer',
-        )
-    return settings
+    return replace(settings, data_mode="shards")  # Nobody could lease it anything.
 
 
 class LocalExchange(Exchange):

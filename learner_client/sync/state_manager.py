@@ -473,6 +473,11 @@ class StateManager:
         if self._writer is not None and not is_donating:
             self._writer.save_if_due()
 
+    def serve_peer(self) -> None:
+        """Copies the state if a peer waits for it, while the learner rests."""
+        if self._donor is not None and not (self.snapshots.holds_copy or self._is_state_discarded):
+            self._donor.serve(self._exchange.core, self._fresh_at, self._free_checkpoint_copy)
+
     def skip_last_checkpoint(self) -> None:
         """Makes `save_at_stop` do nothing, because an error may have damaged the state."""
         self._last_complete_step = None

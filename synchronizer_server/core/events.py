@@ -195,6 +195,20 @@ class DataFailed(Event):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class LearnerRested(Event):
+    """A learner takes no step after ``local_step``. With ``owed`` None, it trains again.
+
+    Attributes:
+        owed: the fragments with steps that it has yet to push.
+    """
+
+    learner_id: str
+    incarnation: Incarnation
+    local_step: int
+    owed: tuple[int, ...] | None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class PullDeclined(Event):
     """A learner cannot answer a pull now. It has weight 0 in that round."""
 

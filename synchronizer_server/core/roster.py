@@ -13,7 +13,10 @@ are EXPECTED, and its first round waits for them. Each must join again, because 
 belongs to one term.
 
 Heartbeats keep a learner live, but only step reports make it *fresh*, which means that it has
-stepped since its last pull. All times come from the synchronizer's monotonic clock.
+stepped since its last pull. A learner that has nothing left to train *rests*. Rounds then pull it
+without a new step until its work is in every fragment, which is its *last sync*.
+
+All times come from the synchronizer's monotonic clock.
 """
 
 from __future__ import annotations
@@ -73,6 +76,15 @@ class LearnerState(StrEnum):
         return self in {LearnerState.LEFT, LearnerState.DRAINED}
 
 
+@dataclass(slots=True)
+class Rest:
+    """A learner's pause after ``local_step``, with the fragments that it has yet to push."""
+
+    local_step: int
+    owed: set[int]
+    num_fragments: int
+
+
 @dataclass(slots=True, kw_only=True)
 class Learner:
     """The synchronizer's view of one learner.
@@ -86,6 +98,7 @@ class Learner:
         local_step: last reported local step.
         asked_step: local step at its last pull; it is fresh above that step.
         span: the rounds that one of its steps serves.
+        rest: None unless it rests.
         reported_at: when the last report of this stream came, seconds.
         intervals: durations of its last inner steps as seen here, seconds.
         step_s: their median; None before the first.
@@ -124,6 +137,7 @@ class Learner:
     local_step: int = 0
     asked_step: int = 0
     span: Span = field(default_factory=Span)
+    rest: Rest | None = None
     reported_at: float | None = None
     intervals: deque[float] = field(default_factory=lambda: deque(maxlen=RECENT_STEPS))
     step_s: float | None = None
@@ -181,7 +195,9 @@ class Learner:
         return self.recent_tokens / (self.recent_s + max(silent_s - self.step_s, 0.0))
 
     def can_serve(self, global_step: int) -> bool:
-        """Whether it has stepped since its last pull, or its last step's span covers this round."""
+        """Whether a new step, its last step's span or its last sync covers this round."""
+        if self.rest is not None:
+            return global_step % self.rest.num_fragments in self.rest.owed
         return self.local_step > self.asked_step or global_step in self.span.remaining
 
     def observe_transfer(self, seconds: float) -> None:
@@ -404,6 +420,8 @@ class Roster:
             learner.recent_s = _THROUGHPUT_DECAY * learner.recent_s + interval
         learner.reported_at = now
         learner.stepped = True
+        if learner.rest is not None and event.local_step > learner.rest.local_step:
+            learner.rest = None
         learner.local_step = event.local_step
         if (per_step := event.num_tokens / event.num_steps) > learner.most_tokens_per_step:
             learner.most_tokens_per_step = per_step

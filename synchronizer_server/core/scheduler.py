@@ -200,6 +200,13 @@ class Scheduler:
             if not x.can_serve(round_.global_step) and x.learner_id not in round_.accepted
         ]
 
+    def _has_quorum(self, round_: Round, num_learners: int) -> bool:
+        """Whether so many suffice. Those that rest, and owe this round nothing, count too."""
+        num_missing = self.state.quorum - num_learners
+        if num_missing <= 0 or not num_learners:
+            return num_missing <= 0
+        return sum(x.rest is not None for x in self.absent(round_)) >= num_missing
+
     def _is_any_absent(self, round_: Round) -> bool:
         # Called after every report. Resuming the search makes a round cost M instead of M^2.
         learners = self.state.roster.taking_part()
@@ -210,7 +217,7 @@ class Scheduler:
             is_absent = not x.can_serve(round_.global_step) and x.learner_id not in round_.accepted
             # Only a startup round waits for a learner that has not stepped yet. Otherwise one that
             # is still fetching its state would make every round wait out the whole window.
-            if is_absent and (x.stepped or round_.startup):
+            if is_absent and x.rest is None and (x.stepped or round_.startup):
                 self._absent_at = at % count
                 return True
             at += 1
@@ -247,11 +254,11 @@ class Scheduler:
         candidates = self.candidates(round_)
         if spared := self._spared(round_):
             candidates = [x for x in candidates if x.learner_id not in spared]
-        if len(round_.accepted) + len(candidates) < self.state.quorum:
+        if not self._has_quorum(round_, len(round_.accepted) + len(candidates)):
             return False
         # A quorum needs at least one fresh step. If spans alone could form it, the grace window
         # might end before any other learner has stepped.
-        return bool(round_.accepted) or any(x.fresh for x in candidates)
+        return bool(round_.accepted) or any(x.fresh or x.rest for x in candidates)
 
     def _spared(self, round_: Round) -> set[str]:
         """Ids of the learners with slow links, unless the others have kept this round waiting."""
@@ -338,6 +345,8 @@ class Scheduler:
                 limit_s = turns_s[name]
             learner.span.on_pulled(step, is_new_step=learner.fresh)
             learner.asked_step = learner.local_step
+            if learner.rest is not None:
+                learner.rest.owed.discard(fragment)
             pending = round_.pending[name] = Pending(incarnation, now, limit_s, now + limit_s)
             pending.is_hurried = limit_s < usual_s
             pending.is_pulled_again = round_.dropped.pop(name, None) is not None
@@ -402,7 +411,7 @@ class Scheduler:
     def _settle_pulling(self, round_: Round) -> None:
         self._end_failed_spans(round_)
         num_excused = self.pushes.review_norms(round_)
-        if len(round_.accepted) + num_excused >= self.state.quorum:
+        if self._has_quorum(round_, len(round_.accepted) + num_excused):
             round_.move(RoundInput.FULL)
             self.state.links.on_full(round_)
             round_.damping = self._damper.on_full(round_)

@@ -263,7 +263,7 @@ class Snapshots:
 
     def _has_given_back(self, learner_id: str, incarnation: Incarnation) -> bool:
         """Whether the learner's data was reclaimed, and so may be in another checkpoint too."""
-        if self._state.data is None:
+        if not self._state.has_leased:
             return False
         learner = self._state.roster.current(learner_id, incarnation)
         return learner is None or learner.lease_lost or learner.state is LearnerState.LEFT

@@ -236,6 +236,11 @@ class CoreState:
         return self.quorum >= len(self.roster.taking_part())
 
     @property
+    def has_leased(self) -> bool:
+        """Whether any script has drawn leased samples. Others read a fixed shard or own data."""
+        return self.data is not None and (self.data.has_named or self.data.totals.issued > 0)
+
+    @property
     def is_data_length_open(self) -> bool:
         """True while a script may declare the length of the unnamed source.
 

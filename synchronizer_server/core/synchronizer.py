@@ -24,7 +24,7 @@ from synchronizer_server.core.data.records import SourceClaims
 from synchronizer_server.core.effects import CloseStream, Effect, Fence, LearnerChanged, SendDrain
 from synchronizer_server.core.pushes import PushHandler
 from synchronizer_server.core.recovery import RecoveryTracker
-from synchronizer_server.core.roster import Learner, LearnerState
+from synchronizer_server.core.roster import Learner, LearnerState, Rest
 from synchronizer_server.core.scheduler import Scheduler
 from synchronizer_server.core.seeding import Seeding
 from synchronizer_server.core.snapshots import Snapshots
@@ -207,7 +207,7 @@ class SynchronizerCore:
     def shard_for(self, learner_id: str, claimed: int | None = None) -> int | None:
         """Returns the learner's data shard, or a free one if it is new; None if none is free.
 
-        With data leases the shard is only an index, and one is always free.
+        With data leases, a number beyond the planned shards is always free.
 
         Args:
             learner_id: the learner.
@@ -231,6 +231,8 @@ class SynchronizerCore:
                 self.snapshots.on_published(now)
             case ev.DataRequested() | ev.DataReturned() | ev.DataFailed():
                 self._data.take(event, now)
+            case ev.LearnerRested():
+                self._on_rested(event)
             case ev.SumStaged():
                 self._pushes.on_sum_staged(event, now)
             case ev.PushFailed():
@@ -333,6 +335,15 @@ class SynchronizerCore:
         self._spans.on_reported(
             learner.span, learner.step_s, learner.last_step_s, is_needed=is_needed
         )
+
+    def _on_rested(self, event: ev.LearnerRested) -> None:
+        learner = self.state.roster.current(event.learner_id, event.incarnation)
+        if learner is None:
+            return
+        learner.rest = None
+        # The notice and the reports take different connections, so either may overtake the other.
+        if event.owed is not None and event.local_step >= learner.local_step:
+            learner.rest = Rest(event.local_step, set(event.owed), self.state.num_fragments)
 
     def _on_drained(self, event: ev.LearnerDrained) -> None:
         learner = self.state.roster.find(event.learner_id)

@@ -31,6 +31,22 @@ async def lease_data(engine: Engine, request: pb.LeaseDataRequest) -> pb.LeaseDa
             while learners reclaim their data leases after a restart; UNKNOWN_LEARNER, STALE_TERM,
             FENCED, LEASE_LOST or MALFORMED.
     """
+    check_id(request.request_id, "request_id")
+    require_current(engine, request.learner_id, incarnation_from(request.incarnation))
+    response = pb.LeaseDataResponse()
+    if request.returned:
+        _take_back(engine, request)
+    elif request.wishes:
+        response.granted.extend(_grant(engine, request))
+    elif not request.HasField("place"):
+        raise malformed("a request neither asks for data leases nor returns any")
+    if request.HasField("place"):
+        engine.meetings.answer(request, response)
+    response.clock.CopyFrom(engine.clock_message())
+    return response
+
+
+def _grant(engine: Engine, request: pb.LeaseDataRequest) -> Iterable[pb.SourceLeases]:
     state = engine.core.state
     if state.data is None:
         raise DilocoError(
@@ -38,13 +54,8 @@ async def lease_data(engine: Engine, request: pb.LeaseDataRequest) -> pb.LeaseDa
             "this run does not lease its data: train on the data shard assigned at Join, or "
             "start the synchronizer with data_mode = leases",
         )
-    check_id(request.request_id, "request_id")
     incarnation = incarnation_from(request.incarnation)
-    require_current(engine, request.learner_id, incarnation)
-    if request.returned:
-        return _take_back(engine, request)
-    if not (wishes := wishes_from(request.wishes)):
-        raise malformed("a request neither asks for data leases nor returns any")
+    wishes = wishes_from(request.wishes)
     wanted = [wish.source for wish in wishes]
     check_sources(state, wanted)
     _check_claims_ended(state, engine.deps.clock())
@@ -64,8 +75,7 @@ async def lease_data(engine: Engine, request: pb.LeaseDataRequest) -> pb.LeaseDa
         _warn_of_new_order(engine, request.learner_id, source, sources[source.name].source)
     recorded = (state.data.announce(source.name) for source in wanted)
     leases = (effect.lease for effect in effects if isinstance(effect, fx.GrantData))
-    granted = map(_grant_message, recorded, leases)
-    return pb.LeaseDataResponse(granted=granted, clock=engine.clock_message())
+    return map(_grant_message, recorded, leases)
 
 
 def _check_claims_ended(state: CoreState, now: float) -> None:
@@ -98,7 +108,7 @@ def _warn_of_new_order(
     )
 
 
-def _take_back(engine: Engine, request: pb.LeaseDataRequest) -> pb.LeaseDataResponse:
+def _take_back(engine: Engine, request: pb.LeaseDataRequest) -> None:
     if request.wishes:
         raise malformed("a request both returns data and asks for leases")
     engine.handle(
@@ -108,7 +118,6 @@ def _take_back(engine: Engine, request: pb.LeaseDataRequest) -> pb.LeaseDataResp
             sources=source_claims_from(request.returned),
         )
     )
-    return pb.LeaseDataResponse(clock=engine.clock_message())
 
 
 def _grant_message(source: DataSource, lease: DataLease | None) -> pb.SourceLeases:
@@ -133,9 +142,9 @@ def sources_for_learners(state: CoreState) -> list[pb.DataSource]:
     """Returns the recorded sources. A branch also has its parent's sources."""
     if state.data is None:
         return []
-    trained = {name for name, totals in state.data.totals_by_source().items() if totals.merged}
+    merged = {name: totals.merged for name, totals in state.data.totals_by_source().items()}
     recorded = (x for x in map(state.data.announce, state.data.sources) if x.length)
-    return [source_to(dataclasses.replace(x, is_trained=x.name in trained)) for x in recorded]
+    return [source_to(dataclasses.replace(x, num_merged=merged.get(x.name, 0))) for x in recorded]
 
 
 def settings_for_learners(state: CoreState) -> RunSettings:

@@ -15,7 +15,8 @@ _MOST_NAMED: Final = 5
 def assign_shard(core: SynchronizerCore, learner_id: str, claimed: int | None) -> int:
     """Returns a learner's shard. A new id gets an unused shard, or else a drained learner's.
 
-    An id never changes its shard, because its checkpoints hold a position in that shard.
+    An id keeps its shard, because its checkpoints may hold a position in it. With leases, a learner
+    for which no planned shard is left gets a further number.
 
     Args:
         core: the leader's core.
@@ -28,9 +29,12 @@ def assign_shard(core: SynchronizerCore, learner_id: str, claimed: int | None) -
     roster = core.state.roster
     known = roster.find(learner_id)
     shard = core.shard_for(learner_id, claimed)
-    if shard is not None and (known is None or known.state is not LearnerState.DRAINED):
-        return shard
+    if known is not None and known.state is not LearnerState.DRAINED:
+        return known.shard
+    planned = range(core.state.settings.num_learners)
     holders = {x.shard: x for x in roster if x.state is not LearnerState.DRAINED}
+    if shard in holders and core.state.has_leased:  # Its shard was only a number.
+        return max(x.shard for x in roster) + 1
     if shard in holders:
         successor = holders[shard].learner_id
         raise DilocoError(
@@ -38,9 +42,9 @@ def assign_shard(core: SynchronizerCore, learner_id: str, claimed: int | None) -
             f"{learner_id} cannot join: it was drained, and {successor} has taken over its data "
             f"shard; drain {successor} first, or drain another learner and join under a new id",
         )
-    if shard is not None:
+    drained = [x for x in planned if x not in holders]
+    if shard is not None and (known is not None or shard in (*planned, claimed) or not drained):
         return shard
-    drained = [x for x in range(core.state.settings.num_learners) if x not in holders]
     if not drained:
         raise _all_taken(learner_id, list(holders.values()))
     return claimed if claimed in drained else drained[0]

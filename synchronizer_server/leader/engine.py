@@ -47,6 +47,7 @@ from synchronizer_server.leader.fine_tuning import FineTuning
 from synchronizer_server.leader.fragments import Fragments
 from synchronizer_server.leader.health.monitor import HealthMonitor
 from synchronizer_server.leader.local_fragments import LocalFragments
+from synchronizer_server.leader.meetings import Meetings
 from synchronizer_server.leader.positions import DataPositions
 from synchronizer_server.leader.recovery import Recoveries
 from synchronizer_server.leader.round_work import RoundWork
@@ -164,6 +165,7 @@ class Engine:
         )
         self.buffers = PublishedBuffers(deps, lambda: self.closed)
         self.health = HealthMonitor(deps, self.handle)
+        self.meetings = Meetings(self.core.state, self.handle)
         self.quorum_owed = False
         """Whether a write of the quorum failed, so that the membership may hold an older one."""
         self.complete = asyncio.Event()

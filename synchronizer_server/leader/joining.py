@@ -185,6 +185,7 @@ class JoinHandler:
             self._engine.health.on_warning(request.learner_id, reason, warning.message)
         if request.reason == SCRIPT_ENDED:
             self._ended[request.learner_id] = incarnation
+            self._engine.meetings.on_ended(request.learner_id, incarnation)
         for failed in source_claims_from(request.failed_on_sources):
             self._engine.handle(
                 ev.DataFailed(
@@ -476,7 +477,7 @@ class JoinHandler:
     def _inherited_step(self, learner_id: str, shard: int) -> int:
         """Returns the parent's local step for this data shard, or with leases for this id."""
         owners = []
-        if self._engine.deps.settings.data_mode == "shards":
+        if not self._engine.core.state.has_leased:
             owners = [name for name, number in self._inherited_shards.items() if number == shard]
         return max(self._inherited_steps.get(name, 0) for name in owners or [learner_id])
 
@@ -486,13 +487,18 @@ class JoinHandler:
         before = 1 + max(self._inherited_shards.values(), default=-1)
         now = state.settings.num_learners
         is_first = len(state.roster) == 1 and not any(x.local_step for x in state.roster)
-        if is_first and state.settings.data_mode == "shards" and before not in (0, now):
+        if (
+            is_first
+            and self._engine.positions.current().shards
+            and not state.has_leased
+            and before not in (0, now)
+        ):
             self._engine.deps.warnings.warn(
                 Reason.DATA_REPLAYED,
                 "fleet",
                 f"the number of data shards was {before} in the parent, and is {now} in this "
                 "branch. On the parent's data, it repeats some samples and leaves out others; keep "
-                "num_learners, or train both runs with data_mode = leases. New data is unaffected",
+                "num_learners. New data is unaffected",
             )
 
     def _shard(self, learner_id: str, claimed: int | None) -> int:
@@ -517,7 +523,7 @@ class JoinHandler:
         record = engine.positions.record_of(learner.shard)
         local_step = steps_on(learner.shard, state.roster)
         local_step = local_step or self._inherited_step(learner_id, learner.shard)
-        if record is not None and state.settings.data_mode == "shards":
+        if record is not None and not state.has_leased:
             local_step = max(local_step, record.local_step)  # Steps after the last round count.
         is_seeder = state.seeder == (learner_id, incarnation)
         response = pb.JoinResponse(

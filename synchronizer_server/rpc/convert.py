@@ -130,7 +130,8 @@ def wishes_from(messages: Sequence[pb.LeaseWish]) -> tuple[LeaseWish, ...]:
     """Returns the leases that a learner asks for. Raises MALFORMED."""
     _check_source_names([x.source.name for x in messages])
     return tuple(
-        LeaseWish(source_from(x.source), x.num_samples, seed_from(x.script_seed)) for x in messages
+        LeaseWish(source_from(x.source), x.num_samples, seed_from(x.script_seed), x.first, x.stop)
+        for x in messages
     )
 
 

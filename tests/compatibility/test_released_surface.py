@@ -28,6 +28,7 @@ RETIRED = {
     "[fleet] owners",
     "diloco_owners",
     "FLATTENING_SLOWS = FLATTENING_SLOWS",  # A warning, which no program can catch.
+    "LEASES_UNUSED = LEASES_UNUSED",
     "RunSettings.unknown",
     "LeasedData.claims",  # The manual shows only a wait reason of that name.
     "transport=",  # Likewise, a check of the doctor.

@@ -37,7 +37,7 @@ run:
   norm_bound_factor: {"default": 50.0}
   loss_tolerance: {"default": 0.3}
   stall_after_s: {"default": 60.0}
-  data_mode: {"default": "shards", "choices": ["shards", "leases"]}
+  data_mode: {"default": "leases", "choices": ["shards", "leases"]}
   data_length: {"default": 0}
   data_lease_length: {"default": 256}
   snapshot_every: {"default": -1}

@@ -18,13 +18,13 @@ import math
 import zlib
 from collections import deque
 from dataclasses import dataclass, replace
-from typing import Final
+from typing import Final, NamedTuple
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.data_sources import MAX_LEASE_SAMPLES, DataSource
 from learner_client.data.leases.samples import Run, SourceSamples
-from learner_client.data.leases.values import Lease, SavedQueue
+from learner_client.data.leases.values import Lease, SavedQueue, Wish
 
 MAX_KEPT_LEASES: Final = 1024
 """The most used-up leases kept for all sources together. A leader holds no more unmerged ones."""
@@ -43,6 +43,20 @@ _SHARE_MARGIN: Final = 4
 part, and the others would repeat a mixture's small sources while it still holds their samples."""
 _RESERVE_PER_SAMPLE: Final = 4
 """The reserve is at most this multiple of the used-up samples, so a short run reads in order."""
+
+
+class StreamPlace(NamedTuple):
+    """What a learner knows of a stream.
+
+    Attributes:
+        first: the position before which it does not go back; 0 if it does.
+        stop: the position at which the script's passes end; 0 until it has been there.
+        estimate: the items that the stream states to have in an epoch, or 0.
+    """
+
+    first: int = 0
+    stop: int = 0
+    estimate: int = 0
 
 
 @dataclass(slots=True)
@@ -77,6 +91,10 @@ class LeaseQueue:
         wanted_at: the inner step of the last batch in which it had a share.
         num_ahead: leased samples that are not handed out yet.
         num_handed: samples handed out since the process started, even if they were taken back.
+        epochs: the passes over it that the script has asked for so far; 0 for no limit.
+        extended_at: the calls of ``batches`` that had ended when it last asked for more.
+        stream: for an endless source, what its walker has found out.
+        must_return: whether the next request gives back all samples that are not handed out.
     """
 
     def __init__(self, declared: DataSource) -> None:
@@ -92,6 +110,13 @@ class LeaseQueue:
         self.num_ahead = 0
         self.num_handed = 0
         self.wanted_at = 0
+        self.epochs = 0.0
+        self.extended_at = -1
+        self.stream = StreamPlace()
+        self.must_return = False
+        self._requested_stop = 0
+        self._exhausted_at = 0
+        """The `stop` before which the leader had nothing left to lease, at its last answer."""
         self._samples: SourceSamples | None = None
         self._held: deque[_HeldLease] = deque()
         self._used_up: deque[Lease] = deque()
@@ -132,7 +157,34 @@ class LeaseQueue:
             self.source = source
             self._cached_reserve = None
 
-    def make_wish(self) -> DataSource:
+    @property
+    def stop(self) -> int:
+        """The position at which the script's passes end; 0 if they do not, or that is unknown."""
+        if self.source.is_endless or not self.epochs:
+            return self.stream.stop
+        return self.source.find_stop(self.epochs)
+
+    @property
+    def goal(self) -> int:
+        """The samples in the script's passes, by which progress is counted; 0 if unknown."""
+        return round(self.epochs * self.stream.estimate) if self.source.is_endless else self.stop
+
+    @property
+    def is_exhausted(self) -> bool:
+        """Whether all samples of the script's passes are merged or on lease."""
+        return self._exhausted_at > 0 and self._exhausted_at == self.stop
+
+    def make_wish(self, num_samples: int) -> Wish:
+        """Returns a request for one lease."""
+        first = self.stream.first
+        if first:  # The leases that it holds come before the one that it asks for.
+            first = max([first, *(held.lease.stop for held in self._held)])
+        self._requested_stop = self.stop
+        if self.epochs and (per_batch := round(self.per_batch)):
+            num_samples += -num_samples % per_batch  # Then only a pass's last batch is partial.
+        return Wish(self._describe_wish(), num_samples, first, self.stop)
+
+    def _describe_wish(self) -> DataSource:
         """Returns the source for a lease request: the run's record plus the script's additions."""
         source = self.source
         own = self.declared
@@ -304,6 +356,10 @@ class LeaseQueue:
         steps = self.steps_past_epoch
         if steps == math.inf or not source.length:
             return math.inf
+        if source.is_endless:  # Any step may be the last of its epoch.
+            return (
+                (steps or self.num_handed / max(self.per_step, 1)) * self.per_step / _SHARE_MARGIN
+            )
         leases = self.claims
         length = source.first_length
         starts = [x.epoch * length + x.start for x in leases]
@@ -364,8 +420,9 @@ class LeaseQueue:
         """Begins to measure a round trip."""
         self._handed_at_request = self.num_handed
 
-    def on_answered(self) -> None:
-        """Records the samples handed out since `on_requested`, and whether a growth was refused."""
+    def on_answered(self, *, has_lease: bool) -> None:
+        """Records the samples handed out since `on_requested`, and what the leader has refused."""
+        self._exhausted_at = 0 if has_lease else self._requested_stop
         is_refused = self.source.length < self._requested_length
         self._refused_length = self._requested_length if is_refused else 0
         self._round_trip_samples.append(self.num_handed - self._handed_at_request)
@@ -396,12 +453,16 @@ class LeaseQueue:
         """Removes and returns the samples not yet handed out. Leasing pauses until the next batch.
 
         One sample stays, so that the claims at the next join include a lease that is still open.
-        From that lease, the leader can tell which older claims are settled.
+        From that lease, the leader can tell which older claims are settled. After `must_return`,
+        none stays, because no step might ever train it.
         """
+        num_kept = 0 if self.must_return else 1
+        self.must_return = False
+        self._exhausted_at = 0
         unused = [x for x in self._held if x.is_open]
         dropped = []
         for held in unused:
-            stop = held.handed_to + (1 if held is unused[0] else 0)
+            stop = held.handed_to + (num_kept if held is unused[0] else 0)
             if stop < held.lease.stop:
                 dropped.append(replace(held.lease, start=stop))
                 held.lease = replace(held.lease, stop=stop)
@@ -417,6 +478,7 @@ class LeaseQueue:
         self._used_up.clear()
         self._num_used_up = 0
         self.num_ahead = 0
+        self._exhausted_at = 0
         self._cached_reserve = 0  # The reserve grows from the used-up leases, and none is left.
         for held in self._held:
             held.is_lost = True

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import functools
+import math
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from itertools import repeat
 from typing import Final
@@ -21,6 +22,19 @@ Run = tuple[int, range]
 
 _FEW_SAMPLES: Final = 0.05
 """Up to this fraction of a source is skipped for good after being set aside in only one epoch."""
+
+
+def deal(samples: Sequence[Index], sizes: Sequence[int], group: int) -> list[Index]:
+    """Returns the part of a batch that goes to one group of an island's ranks.
+
+    A partial batch is spread evenly, and repeats a few samples so that every group gets as many.
+    """
+    start = sum(sizes[:group])
+    size = sizes[group]
+    if len(samples) < sum(sizes):
+        size = math.ceil(len(samples) / len(sizes))
+        start = group * size
+    return [samples[at % len(samples)] for at in range(start, start + size)]
 
 
 class SourceSamples:

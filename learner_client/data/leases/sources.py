@@ -17,11 +17,11 @@ from dataclasses import replace
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.values.counts import MAX_COUNT
 from decoupled_diloco.values.data_sources import (
+    BY_CONTENTS,
     BY_LENGTH,
     UNNAMED,
     DataSource,
     check_num_sources,
-    describe_source,
     is_nameless,
 )
 from learner_client.data.fingerprints import are_different
@@ -30,6 +30,7 @@ from learner_client.data.mixture import (
     check_same_length,
     describe_other_blocks,
     describe_other_seed,
+    other_samples_error,
 )
 from learner_client.data.order import is_slow_to_begin
 from learner_client.private_names import Warn
@@ -55,15 +56,19 @@ class LeasedSources:
     Attributes:
         default: the queue of the default source, which exists before a script asks for it.
         queues: by name, the default queue and every queue that this process has asked for.
+        listed: the run's sources by name, as the leader listed them when this learner connected.
+        is_restart: whether this learner has trained before, in a run that is no branch.
+        prints: by a length, the fingerprint of so many samples of the script's nameless data.
     """
 
     def __init__(self, warn: Warn) -> None:
         self.default = LeaseQueue(DataSource(UNNAMED, 0))
         self.queues = {self.default.name: self.default}
+        self.is_restart = False
+        self.prints: dict[int, str] = {}
         self._warn = warn
         self._warned: set[tuple[Reason, str]] = set()
-        self._listed_at_join: dict[str, DataSource] = {}
-        """The run's sources as the leader listed them when this learner last connected."""
+        self.listed: dict[str, DataSource] = {}
         self._last_nameless: LeaseQueue | None = None
         self._last_asked: object = None
         """The arguments that led to `_last_found`; None if the run's records have changed since."""
@@ -72,12 +77,7 @@ class LeasedSources:
     @property
     def has_named(self) -> bool:
         """Whether the run or this process is known to have a named source."""
-        return len(self.queues) > 1 or any(self._listed_at_join)  # The default's name is empty.
-
-    @property
-    def listed(self) -> list[DataSource]:
-        """The sources that the run had recorded when this learner last connected."""
-        return list(self._listed_at_join.values())
+        return len(self.queues) > 1 or any(self.listed)  # The default's name is empty.
 
     @property
     def count(self) -> int:
@@ -96,7 +96,7 @@ class LeasedSources:
             recorded: the run's sources.
             data_length: the default source's length, or 0 while a script may still replace it.
         """
-        listed = self._listed_at_join = {source.name: source for source in recorded}
+        listed = self.listed = {source.name: source for source in recorded}
         self._last_asked = None
         for name, queue in self.queues.items():
             if queue is self.default and data_length:
@@ -104,13 +104,13 @@ class LeasedSources:
             elif queue is not self.default and name in listed:
                 queue.adopt(listed[name])
 
-    def on_answered(self, recorded: DataSource) -> LeaseQueue:
+    def on_answered(self, recorded: DataSource, *, has_lease: bool) -> LeaseQueue:
         """Adopts a source from the leader's answer to a wish, and returns its queue."""
         queue = self.queues[recorded.name]
         if recorded != queue.source or queue.awaits_growth or not queue.run_seed:
             self._last_asked = None
         queue.adopt(recorded)
-        queue.on_answered()
+        queue.on_answered(has_lease=has_lease)
         return queue
 
     def open(self, source: DataSource) -> LeaseQueue:
@@ -121,8 +121,8 @@ class LeasedSources:
             queue = self.queues[source.name] = LeaseQueue(source)
         # A script that gives the default source a name continues it, and never replaces it.
         is_continued = source.given_name and not queue.is_recorded
-        if (is_new or is_continued) and source.name in self._listed_at_join:
-            queue.adopt(self._listed_at_join[source.name])
+        if (is_new or is_continued) and source.name in self.listed:
+            queue.adopt(self.listed[source.name])
         queue.declare(source)
         return queue
 
@@ -137,12 +137,16 @@ class LeasedSources:
     def _resolve_names(self, declared: Sequence[DataSource]) -> list[DataSource]:
         """Returns the sources under their names in the run, which differ for nameless data."""
         own = {name: x.source for name, x in self.queues.items() if x.source.length}
-        nameless = [x for x in (self._listed_at_join | own).values() if is_nameless(x.name)]
+        known = self.listed | own
+        nameless = [x for x in known.values() if is_nameless(x.name) or _is_by_contents(x)]
         resolved = []
         for source in declared:
             earlier = next((x for x in nameless if x.given_name == source.name), None)
+            unnamed = [x for x in nameless if not x.given_name]
             if earlier is None and source.given_name:
-                earlier = _choose_continued(source, [x for x in nameless if not x.given_name])
+                earlier = _choose_continued(source, unnamed)
+            elif earlier is None and source.name not in known and not _is_by_contents(source):
+                earlier = self._find_same(source, declared, unnamed)
             if earlier is None:
                 resolved.append(replace(source, given_name="") if source.given_name else source)
             else:
@@ -152,28 +156,41 @@ class LeasedSources:
             raise UsageError(
                 Reason.CONFIG_CONFLICT, "two sources continue the same data; leave one of them out"
             )
-        self._warn_of_restarts(resolved, [x for x in nameless if not x.given_name])
         return resolved
 
-    def _warn_of_restarts(self, declared: list[DataSource], nameless: list[DataSource]) -> None:
-        """Warns of each new name with the length of nameless data that the run has trained."""
-        trained = {x.name for x in self._listed_at_join.values() if x.is_trained}
+    def _find_same(
+        self, new: DataSource, declared: Sequence[DataSource], unnamed: list[DataSource]
+    ) -> DataSource | None:
+        """Returns the trained data without a name that a new name stands for, if there is any.
+
+        Raises:
+            UsageError: ``CONFIG_CONFLICT`` if several of the declared sources might be that data.
+        """
+        trained = {x.name for x in self.listed.values() if x.num_merged}
         trained |= {name for name, queue in self.queues.items() if queue.num_handed}
-        lengths = {x.length for x in nameless if x.name in trained}
-        for source in declared:
-            is_new = source.name not in self.queues and source.name not in self._listed_at_join
-            if is_new and source.length in lengths:
-                self.warn_once(
-                    Reason.SOURCES_UNNAMED,
-                    f"restart of {source.name}",
-                    f"source {source.name!r} begins at its first sample. If it is the data of the "
-                    "same length that the run has trained without a name, samples now repeat; give "
-                    "it as Source(data, was_unnamed=True) to continue",
+        for earlier in unnamed:
+            alike = [
+                x
+                for x in declared
+                if x.length == earlier.length
+                and not are_different(x.fingerprint, earlier.fingerprint)
+            ]
+            is_claimed = any(x.given_name for x in alike)
+            if earlier.name not in trained or new not in alike or is_claimed:
+                continue
+            if len(alike) > 1:
+                raise UsageError(
+                    Reason.CONFIG_CONFLICT,
+                    f"the sources {alike[0].name!r} and {alike[1].name!r} both have the length of "
+                    "data that the run has trained without a name; give the one that is this data "
+                    "as Source(data, was_unnamed=True)",
                 )
+            return earlier
+        return None
 
     def _open_all(self, declared: Sequence[DataSource]) -> list[LeaseQueue]:
         if new := {x.name for x in declared if x.name not in self.queues}:
-            check_num_sources([*new, *self.queues, *self._listed_at_join])
+            check_num_sources([*new, *self.queues, *self.listed])
         return [self._open_and_check(source) for source in declared]
 
     def find_by_length(self, length: int, shuffle_seed: int | None, shortest: float) -> LeaseQueue:
@@ -197,6 +214,9 @@ class LeasedSources:
         default = self.default.source
         num_samples = length or default.first_length
         separate = DataSource(f"{BY_LENGTH}{num_samples}", num_samples, seed)
+        own = DataSource(default.name, num_samples, seed, fingerprint=self.prints.get(length, ""))
+        if self._has_default_grown(separate):
+            return self._open_and_check(replace(own, may_grow=True))
         if num_samples and (num_samples < shortest or self._is_separate(separate)):
             return self._open_all([separate])[0]
         if self.is_default_taken and num_samples not in default.lengths:
@@ -207,17 +227,33 @@ class LeasedSources:
                 "endless data cannot be shuffled: pass the length of the data set in a new run, "
                 "or leave out shuffle_seed",
             )
-        return self._open_and_check(DataSource(default.name, num_samples, seed))
+        return self._open_and_check(own)
+
+    def _has_default_grown(self, source: DataSource) -> bool:
+        """Whether nameless data is the default source with further samples at its end.
+
+        Only a restarted script's first data can be. Its old part must be unchanged, as far as the
+        samples can be compared.
+        """
+        old = self.listed.get(self.default.name)
+        is_first = not any(queue.num_handed for queue in self.queues.values())
+        if (
+            not (self.is_restart and is_first and old and old.num_merged)
+            or source.name in self.listed
+        ):
+            return False
+        is_changed = are_different(self.prints.get(old.length, ""), old.fingerprint)
+        return self.default.source.length < source.length and not is_changed
 
     def _is_separate(self, source: DataSource) -> bool:
         """Whether nameless data becomes the separate ``source``, instead of the default one."""
-        if source.name in self.queues or source.name in self._listed_at_join:
+        if source.name in self.queues or source.name in self.listed:
             return True
         if self.is_default_taken:
             return source.length not in self.default.source.lengths
         # A run that began at another run's snapshot lists that run's default source, which a script
         # may still replace. Data of the same length continues it.
-        inherited = self._listed_at_join.get(self.default.name)
+        inherited = self.listed.get(self.default.name)
         if inherited is not None and source.length in inherited.lengths:
             return False
         # The default source is shuffled as by `torch.randperm`, which delays the first batch at
@@ -230,20 +266,14 @@ class LeasedSources:
         recorded = queue.source
         if not (queue.awaits_growth or queue.is_outgrown):
             check_same_length(declared, recorded.length)
-        if queue.run_seed not in ("", declared.seed):
+        if queue.run_seed not in ("", declared.seed) and not _is_by_contents(declared):
             message = describe_other_seed(declared.seed, queue.run_seed)
             self.warn_once(Reason.SEED_DIFFERS, queue.run_seed, message)
         if message := describe_other_blocks(declared, recorded):
             self.warn_once(Reason.SEED_DIFFERS, f"blocks of {queue.name}", message)
         is_other = are_different(declared.fingerprint, recorded.fingerprint)
-        if is_other and declared.length == recorded.length:
-            self.warn_once(
-                Reason.DATA_MISMATCH,
-                queue.name,
-                f"{describe_source(declared.given_name or queue.name)} has the run's length here, "
-                "but other samples or another order, so some samples may repeat and others stay "
-                "unread; give every site the same files, and sort their list",
-            )
+        if is_other and declared.length == recorded.length and (declared.given_name or queue.name):
+            raise other_samples_error(declared)
         return queue
 
     def on_drawn_by_length(self, queue: LeaseQueue) -> None:
@@ -255,8 +285,8 @@ class LeasedSources:
         last = self._last_nameless
         self._last_nameless = queue
         length = queue.source.length
-        if last is None and queue is not self.default and queue.name not in self._listed_at_join:
-            others = [self.default.source, *self._listed_at_join.values()]
+        if last is None and queue is not self.default and queue.name not in self.listed:
+            others = [self.default.source, *self.listed.values()]
             lengths = [x.length for x in others if is_nameless(x.name) and 0 < x.length != length]
             if lengths:
                 self.warn_once(
@@ -282,6 +312,10 @@ class LeasedSources:
         if (reason, case) not in self._warned:
             self._warned.add((reason, case))
             self._warn(reason, message)
+
+
+def _is_by_contents(source: DataSource) -> bool:
+    return source.name.startswith(BY_CONTENTS)
 
 
 def _choose_continued(declared: DataSource, nameless: Sequence[DataSource]) -> DataSource | None:

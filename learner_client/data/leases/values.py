@@ -34,6 +34,15 @@ class Lease:
     stop: int
 
 
+class Wish(NamedTuple):
+    """A request for a lease of about ``num_samples`` between two positions; 0 sets no limit."""
+
+    source: DataSource
+    num_samples: int
+    first: int = 0
+    stop: int = 0
+
+
 @frequent
 class LeaseProgress:
     """The position in the leased data at an inner-step boundary.

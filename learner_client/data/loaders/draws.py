@@ -44,6 +44,13 @@ class Generators:
             states["numpy"] = np.append(numpy["key"], np.uint32(numpy["pos"])).tobytes()
         return states
 
+    def seed(self, seed: int) -> None:
+        """Seeds all of them."""
+        random.seed(seed)
+        np.random.seed(seed)
+        for number, generator in enumerate(self._torch.values()):
+            generator.manual_seed(hash((seed, number)))
+
     def load(self, states: Mapping[str, bytes]) -> None:
         """Sets some generators to a result of `states`."""
         for name, state in states.items():

@@ -149,9 +149,9 @@ class RecordedLoaders:
     # -- resuming --------------------------------------------------------------------------
 
     def _may_resume(self, reader: Reader[Any]) -> bool:
-        """Whether the record may move a reader. If not, the script or the leases position it."""
+        """Whether the record may move a reader. If not, the script positions it."""
         joined = self._position.joined
-        if joined.is_leased or reader.start or not joined.resumes:
+        if reader.start or not joined.resumes:
             return False
         if reader.is_read_by_trainer:
             return reader.start is None

@@ -22,6 +22,7 @@ import math
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
+from decoupled_diloco.values.counts import MAX_COUNT
 from decoupled_diloco.values.data_sources import UNNAMED, DataSource
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core.data.leases import DataLeases
@@ -92,7 +93,10 @@ class DataDispatcher:
         # Another learner may have declared another length first. This one then gets no lease, and
         # finds the run's length in the answer.
         if wish.source.length in (0, leases.sources[name].source.length):
-            lease = leases.grant(learner_id, incarnation, event.request_id, name, wish.num_samples)
+            within = range(wish.first, wish.stop or MAX_COUNT)
+            lease = leases.grant(
+                learner_id, incarnation, event.request_id, name, wish.num_samples, within=within
+            )
         if lease is None and leases.is_full(learner_id, incarnation, name):
             self._full[learner_id] = incarnation
         self.state.effects.append(

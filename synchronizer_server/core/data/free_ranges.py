@@ -10,7 +10,7 @@ from synchronizer_server.core.data.records import DataRange
 
 
 class FreeRanges:
-    """Hands out returned ranges first, lowest epoch and position first, then fresh data.
+    """Keeps the returned ranges in order of epoch and position, and the start of the fresh data.
 
     Args:
         length: samples per epoch; 0 for endless data.
@@ -39,37 +39,17 @@ class FreeRanges:
         """The returned ranges in order, with adjacent ones joined."""
         return tuple(self._returned)
 
-    def take(self, most: int, withheld: Sequence[DataRange] = ()) -> DataRange:
-        """Hands out the next range, of at least one and at most ``most`` positions.
+    @property
+    def fresh_range(self) -> DataRange:
+        """The positions of the current epoch that were never handed out."""
+        return DataRange(self._epoch, self._position, self._length or MAX_COUNT)
 
-        It leaves out the returned ranges in ``withheld``, which are sorted and disjoint.
-        """
-        returned = next(self._iterate_returned(withheld), None)
-        return self.take_fresh(most) if returned is None else self.take_from(returned, most)
-
-    def list_all(self, withheld: Sequence[DataRange]) -> list[DataRange]:
-        """Returns the returned ranges without ``withheld``, and then the epoch's fresh data."""
-        fresh = DataRange(self._epoch, self._position, self._length or MAX_COUNT)
-        return [*self._iterate_returned(withheld), fresh]
-
-    def _iterate_returned(self, withheld: Sequence[DataRange]) -> Iterator[DataRange]:
+    def iterate(self, withheld: Sequence[DataRange] = ()) -> Iterator[DataRange]:
+        """Yields the returned ranges without ``withheld``, which is sorted, and `fresh_range`."""
         for returned in self._returned:
             begin, end = overlapping(withheld, returned)
             yield from returned.without(withheld[begin:end])
-
-    def take_fresh(self, most: int) -> DataRange:
-        """Hands out at most ``most`` positions that were never leased."""
-        start = self._position
-        stop = min(start + most, self._length) if self._length else start + most
-        taken = DataRange(self._epoch, start, stop)
-        self._go_to(self._epoch, stop)
-        return taken
-
-    def take_from(self, free: DataRange, most: int) -> DataRange:
-        """Hands out the first ``most`` positions of a free range."""
-        taken = DataRange(free.epoch, free.start, min(free.start + most, free.stop))
-        self.carve(taken)
-        return taken
+        yield self.fresh_range
 
     def _go_to(self, epoch: int, position: int) -> None:
         is_over = self._length > 0 and position >= self._length

@@ -53,7 +53,7 @@ from synchronizer_server.core.data.records import (
     SourceClaims,
     WentBack,
 )
-from synchronizer_server.core.data.source import SourceLeases
+from synchronizer_server.core.data.source import ALL_POSITIONS, SourceLeases
 
 MAX_UNTRAINED_LEASES: Final = 512
 """Limit on an incarnation's unstarted leases. It must train on them to get more."""
@@ -266,11 +266,14 @@ class DataLeases:
         request_id: str,
         name: str = UNNAMED,
         num_samples: int = 0,
+        *,
+        within: range = ALL_POSITIONS,
     ) -> DataLease | None:
         """Leases the next range of a source; a repeated request gets the same lease again.
 
         Returns:
-            A lease of about ``num_samples``, or None if this incarnation has reached a limit.
+            A lease of about ``num_samples``, or None if this incarnation has reached a limit, or
+            no position ``within`` is free.
         """
         source = self._catch_up_source(name)
         holder = source.holder_for(learner_id, incarnation)
@@ -291,8 +294,8 @@ class DataLeases:
         length = max(min(num_samples, MAX_LEASE_SAMPLES), least) << doublings
         # Many short returned ranges could reach the limit before they fill one large batch.
         is_crowded = num_samples > 0 and holder.num_untrained >= _CROWDED_LEASES
-        lease = source.grant(holder, length, is_fresh=is_crowded)
-        holder.answered(request_id, lease)
+        if lease := source.grant(holder, length, within, is_fresh=is_crowded):
+            holder.answered(request_id, lease)
         return lease
 
     def is_full(self, learner_id: str, incarnation: Incarnation, name: str = UNNAMED) -> bool:
@@ -591,6 +594,11 @@ class DataLeases:
         if self.has_named and not self.totals.merged:
             del totals[self.unnamed.source.name]
         return totals
+
+    def count_trained(self, name: str) -> int:
+        """Returns the samples of a source that are merged, or that their holders have reported."""
+        reported = {x: marks.newest for x, marks in self._marks.items() if marks.unsettled}
+        return self.sources[name].count_totals({**self._merged_to, **reported}).merged
 
     def positions(self) -> Mapping[str, tuple[int, int]]:
         """By learner id: the last reported position in the unnamed source, and its lease's end."""

@@ -42,6 +42,10 @@ class DataRange:
         """The number of positions in the range."""
         return self.stop - self.start
 
+    def head(self, most: int) -> DataRange:
+        """Returns the first ``most`` positions, or all if there are fewer."""
+        return DataRange(self.epoch, self.start, min(self.start + most, self.stop))
+
     def common(self, other: DataRange) -> DataRange | None:
         """Returns the intersection, or None if it is empty."""
         start = max(self.start, other.start)
@@ -102,11 +106,15 @@ class LeaseWish:
         source: with the run's seed if the learner knows it, and otherwise with the script's.
         num_samples: the wanted length; 0 leaves it to the settings.
         script_seed: the seed that the script has given; empty if the learner states none.
+        first: the first position that the learner can take, counted through all epochs.
+        stop: the position at which its script's passes end; 0 if they do not.
     """
 
     source: DataSource
     num_samples: int = 0
     script_seed: str = ""
+    first: int = 0
+    stop: int = 0
 
 
 @dataclass(frozen=True)

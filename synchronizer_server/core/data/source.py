@@ -24,6 +24,7 @@ from dataclasses import replace
 from itertools import chain
 from typing import Final
 
+from decoupled_diloco.values.counts import MAX_COUNT
 from decoupled_diloco.values.data_sources import MAX_BAD_RANGES, MAX_GROWTHS, DataSource
 from decoupled_diloco.values.growth import LastGrowth
 from decoupled_diloco.values.packed_places import PackedPlaces
@@ -31,6 +32,7 @@ from decoupled_diloco.values.shuffle_windows import find_window
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core.data.free_ranges import FreeRanges, overlapping
 from synchronizer_server.core.data.holders import Holder
+from synchronizer_server.core.data.marks import Places
 from synchronizer_server.core.data.records import (
     DataLease,
     DataRange,
@@ -44,6 +46,8 @@ from synchronizer_server.core.data.suspects import Suspects
 
 MAX_CLAIM_AHEAD: Final = 4096
 """Limit on the leases assumed to have been granted after the last record."""
+
+ALL_POSITIONS: Final = range(MAX_COUNT)
 
 _MAX_TRAINED_RANGES: Final = 1024
 
@@ -83,7 +87,7 @@ class SourceLeases:
     @classmethod
     def begin(cls, source: DataSource) -> SourceLeases:
         """Returns the account of a source of which nothing has been leased."""
-        recorded = replace(source, suspects=(), is_trained=False, may_grow=False)
+        recorded = replace(source, suspects=(), num_merged=0, may_grow=False)
         return cls(SourceRecord(source=recorded))
 
     # -- handing out -----------------------------------------------------------------------------
@@ -140,27 +144,49 @@ class SourceLeases:
         offset = where.epoch * self._epoch_length
         return range(offset + where.start, offset + where.stop)
 
-    def grant(self, holder: Holder, length: int, *, is_fresh: bool) -> DataLease:
-        """Leases the next range of at most ``length`` samples, or else the next fresh one."""
-        where = self._free.take_fresh(length) if is_fresh else self._next_range(holder, length)
+    def grant(
+        self, holder: Holder, length: int, within: range, *, is_fresh: bool
+    ) -> DataLease | None:
+        """Leases at most ``length`` samples ``within`` some positions; None if none is free."""
+        if (where := self._choose_range(holder, length, within, is_fresh=is_fresh)) is None:
+            return None
+        self._free.carve(where)
         lease = DataLease(lease_id=self._next_lease_id, where=where)
         self._open(holder, lease)
         return lease
 
-    def _next_range(self, holder: Holder, length: int) -> DataRange:
-        """Picks a suspect range that the holder may try, or else the next unsuspected range."""
+    def _choose_range(
+        self, holder: Holder, length: int, within: range, *, is_fresh: bool
+    ) -> DataRange | None:
+        """Picks a suspect range that the holder may try, or else the next unsuspected range.
+
+        With ``is_fresh``, it prefers positions that were never leased.
+        """
+        suspects = self._suspects
+        if is_fresh and (fresh := next(self._clip([self._free.fresh_range], within), None)):
+            return fresh.head(length)
         holder.num_good_leases += holder.has_merged
         holder.has_merged = False
-        for suspect in self._suspects.due(holder.num_good_leases):
-            if free := self._free.common(suspect):
-                holder.num_good_leases = 0
-                return self._free.take_from(free[0], length)
-        if not self.source.block_size:
-            return self._free.take(length, self._suspects.ranges)
-        free = self._free.list_all(self._suspects.ranges)
-        chosen = choose_lease(self.source, free, holder, self.holders.values(), length)
-        self._free.carve(chosen)
-        return chosen
+        due = (x for bad in suspects.due(holder.num_good_leases) for x in self._free.common(bad))
+        if trial := next(self._clip(due, within), None):
+            holder.num_good_leases = 0
+            return trial.head(length)
+        free = self._clip(self._free.iterate(suspects.ranges), within)
+        if (first := next(free, None)) is None:
+            # At the end of a pass, the suspects cannot wait for further good leases.
+            first = next(self._clip(self._free.iterate(), within), None)
+            return first and first.head(length)
+        if self.source.block_size:
+            return choose_lease(self.source, [first, *free], holder, self.holders.values(), length)
+        return first.head(length)
+
+    def _clip(self, ranges: Iterable[DataRange], within: range) -> Iterator[DataRange]:
+        """Yields the parts of ranges that lie within some positions, counted through all epochs."""
+        for where in ranges:
+            offset = where.epoch * self._epoch_length
+            allowed = DataRange(where.epoch, within.start - offset, within.stop - offset)
+            if part := where.common(allowed):
+                yield part
 
     def _open(self, holder: Holder, lease: DataLease) -> None:
         holder.add(lease)
@@ -445,7 +471,7 @@ class SourceLeases:
         epoch, position = self._free.fresh
         return epoch * self._epoch_length + position
 
-    def count_totals(self, merged_to: Mapping[str, PackedPlaces]) -> DataTotals:
+    def count_totals(self, merged_to: Mapping[str, PackedPlaces | Places]) -> DataTotals:
         """Returns the totals, as if each learner's leases were merged up to its given places."""
         free = sum(x.num_samples for x in self._free.returned)
         merged = self._num_merged

@@ -114,8 +114,7 @@ class MistakeMonitor:
                 "had too few of them. The learning rate may not have decayed; restore an earlier "
                 "snapshot, or resume with a higher total_tokens",
             )
-        if state.settings.data_mode == "shards":
-            self._judge_shards()
+        self._judge_shards()
 
     def _judge_shards(self) -> None:
         if self._are_shards_uneven:
@@ -130,8 +129,8 @@ class MistakeMonitor:
                 Reason.SHARDS_UNEVEN,
                 _FLEET,
                 f"{ahead.learner_id} has used up its data shard and repeats it, while "
-                f"{behind.learner_id} has read only {share} of its own. Use data_mode = leases, or "
-                "size each data shard by its learner's tokens per second",
+                f"{behind.learner_id} has read only {share} of its own. Let batches() lease the "
+                "data, or size each data shard by its learner's tokens per second",
             )
 
     def _judge_rate(self, learner: Learner, rate: float) -> None:

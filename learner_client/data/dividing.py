@@ -1,0 +1,370 @@
+"""Divides a script's own loader among the sites, by leasing its data.
+
+The data becomes a source that is named by a fingerprint of its contents. Sites that hold the same
+data thus share one source, and each trains what it leases of it. A site with data of its own, or
+with a part that its script has cut out, has a source to itself and reads all of it. Nobody has to
+know the other sites, or wait for them.
+
+A position in the source stands for one of three things:
+
+- A sample, if the loader has one of PyTorch's plain samplers. The run then shuffles the source, so
+  the batch size and the number of ranks may differ and change, and the data may grow.
+- An item of any other sampler, which a `Walker` finds without loading anything.
+- A batch of a stream. The walker loads and drops the batches of the other sites.
+
+In an island, ranks that hold the same data get different positions. If the script has given each
+rank a part, they all get the same positions, each in its own part.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any, Final, NamedTuple, Protocol, TypeVar
+
+import numpy as np
+import torch
+from torch.utils.data import DataLoader, IterableDataset
+
+from decoupled_diloco.values.data_sources import BY_CONTENTS, ENDLESS, MAX_SOURCES, DataSource
+from learner_client.data import probing
+from learner_client.data.cursor import LeasedCursor
+from learner_client.data.leased_data import LeasedData
+from learner_client.data.leases.queue import StreamPlace
+from learner_client.data.leases.samples import Index, deal
+from learner_client.data.loaders import inspection
+from learner_client.data.mixture import Mixture
+from learner_client.data.walker import Walker
+
+T = TypeVar("T")
+
+_HEAD_BATCHES: Final = 4
+_HEAD_INDICES: Final = 64
+_MAX_SHORTER: Final = 8
+"""Data is compared with the longest so many sources that it might have grown from."""
+_MAX_KNOWN: Final = 8
+_FEW_ITEMS: Final = 64
+"""A stream with shorter epochs repeats too fast for the order of its leases to matter."""
+
+
+class Fleet(Protocol):
+    """A rank's access to the leases. Both methods are collectives, and their results are JSON."""
+
+    def on_root(self, work: Callable[[LeasedData], T]) -> T:
+        """Runs ``work`` on rank 0, and returns its result on all ranks."""
+
+    def share(self, value: T) -> list[T]:
+        """Returns the value of each group of ranks that share a batch."""
+
+    @property
+    def are_all_reading(self) -> bool:
+        """Whether all ranks call ``batches``, without which there can be no collective."""
+
+    @property
+    def group(self) -> tuple[int, int]:
+        """This rank's group, and the number of groups."""
+
+
+class _Recorded(NamedTuple):
+    """The part of a recorded source by which a loader recognizes it."""
+
+    name: str
+    length: int
+    fingerprint: str
+    seed: str
+    is_open: bool
+
+
+@dataclass
+class Division:
+    """A loader's data as a source. Iterating over it draws the indices or batches of one pass.
+
+    Attributes:
+        sizes: the positions that each group of ranks takes per batch, or one size for all.
+        is_grouped: whether a batch is a list of items, and not a single one.
+        drops_last: whether a partial batch is left out.
+        walker: finds the item at a position; None if the position is itself the index.
+        estimate: the items that a stream states to have in an epoch, or 0.
+        has_turned: whether the iteration has ended only to restart the workers in another epoch.
+    """
+
+    fleet: Fleet
+    loader: Any
+    source: DataSource
+    sizes: list[int]
+    is_grouped: bool
+    drops_last: bool
+    walker: Walker | None = None
+    estimate: int = 0
+    has_turned: bool = False
+    _epoch: int | None = None
+    _stop: int = 0
+    _num_ends: int = 0
+    _mixture: Mixture = field(init=False)
+
+    def __post_init__(self) -> None:
+        self._mixture = Mixture.of(self.source)
+
+    def __iter__(self) -> Iterator[Any]:
+        while True:
+            drawn, num_epochs = self.fleet.on_root(self._draw)
+            if drawn is None:
+                return
+            own = deal(drawn, self.sizes, self.fleet.group[0] % len(self.sizes))
+            if self.walker is None:
+                if self._turns_epoch(drawn):
+                    return
+                items: list[Any] | None = [index for _, index in own]
+            else:
+                items = self._walk(self.walker, own, len(drawn), math.ceil(num_epochs))
+            if items is not None:
+                yield items if self.is_grouped else items[0]
+            elif not num_epochs:  # An iterator has ended, and the run goes on.
+                return
+
+    def _draw(self, data: LeasedData) -> tuple[list[Index] | None, float]:
+        """Returns the positions of all ranks' next batch, and the source's goal in epochs."""
+        if self.walker is not None and self.source.is_endless:
+            first = self.walker.find_first(self._stop)
+            data.describe_stream(self.source, StreamPlace(first, self._stop, self.estimate))
+        drawn = data.batch(sum(self.sizes), mixture=self._mixture, is_whole=self.drops_last)
+        return drawn, data.goal_of(self.source)
+
+    def _turns_epoch(self, drawn: list[Index]) -> bool:
+        """Tells the data set of a new epoch. Returns whether its workers must be started again."""
+        epoch, _ = drawn[0]
+        data = getattr(self.loader, "dataset", None)
+        if data is None or epoch == self._epoch or not hasattr(data, "set_epoch"):
+            return False
+        self._epoch = epoch
+        data.set_epoch(epoch)
+        if self.loader.num_workers:
+            self.fleet.on_root(lambda leased: leased.take_back(len(drawn)))
+            self.has_turned = True
+        return self.has_turned
+
+    def _walk(
+        self, walker: Walker, own: list[Index], num_drawn: int, num_epochs: int
+    ) -> list[Any] | None:
+        """Returns the items at this rank's positions, or None if any rank's lie after the end."""
+        positions = [epoch * self.source.length + index for epoch, index in own]
+        items = walker.read(positions, num_epochs)
+        if not self.source.is_endless:
+            return items
+        found = self.fleet.share((items is None and walker.find_stop(num_epochs), len(walker.ends)))
+        if stops := [stop for stop, _ in found if stop]:
+            walker.note_end(min(stops))
+            self._stop = min(stops) if num_epochs else 0
+            self.fleet.on_root(lambda data: data.return_reserve(self.source, num_drawn))
+            return None
+        num_ends = max(count for _, count in found)
+        if self._num_ends < num_ends and positions[0] >= num_ends * _FEW_ITEMS:
+            # What a lost site has left of the last epoch must come before the rest of this one.
+            self.fleet.on_root(lambda data: data.return_reserve(self.source, 0))
+        self._num_ends = num_ends
+        return items
+
+    def begin_pass(self) -> None:
+        """Forgets where the previous call of ``batches`` has ended."""
+        self._stop = 0
+
+
+class DividedCursor(LeasedCursor[T]):
+    """Loads the batches that a `Division` draws."""
+
+    def __init__(self, division: Division, is_exhausted: Callable[[], bool]) -> None:
+        super().__init__(division.loader, is_exhausted)
+        self.division = division
+        self._batch_loader: Iterable[Any] = division
+        if division.walker is None and not isinstance(division.loader, DataLoader):
+            self._batch_loader = _Listed(division)
+        elif is_map_style(division.loader):
+            self._batch_loader = probing.with_sampler(division.loader, division)
+        division.begin_pass()
+
+    def _open_epoch(self) -> Iterator[T]:
+        if self.division.has_turned and isinstance(self._batch_loader, DataLoader):
+            self._batch_loader._iterator = None  # Persistent workers have the old epoch too.
+        self.division.has_turned = False
+        return iter(self._batch_loader)
+
+    def _has_ended(self) -> bool:
+        return not self.division.has_turned
+
+
+class _Listed(NamedTuple):
+    """The batches of a list or a tensor of batches."""
+
+    division: Division
+
+    def __iter__(self) -> Iterator[Any]:
+        return map(self.division.loader.__getitem__, self.division)
+
+
+def is_map_style(loader: Any) -> bool:  # noqa: ANN401 - any iterable
+    """Whether a loader does no more than PyTorch's to load the indices of its sampler."""
+    if not isinstance(loader, DataLoader) or isinstance(loader.dataset, IterableDataset):
+        return False
+    return type(loader).__iter__.__qualname__ in (
+        "DataLoader.__iter__",
+        "StatefulDataLoader.__iter__",
+    )
+
+
+class Divider:
+    """Turns the loaders of one process into sources.
+
+    Args:
+        fleet: reaches the leases and the other ranks.
+    """
+
+    def __init__(self, fleet: Fleet) -> None:
+        self._fleet = fleet
+        self._known: dict[int, tuple[int, Division]] = {}
+        """By a loader's id, its length and its division, which keeps the loader alive."""
+        self._ends: dict[str, list[int]] = {}
+        """By the name of a stream's source, its `Walker.ends`."""
+
+    def open(self, loader: Iterable[T], shuffle_seed: int | None) -> LeasedCursor[T] | None:
+        """Returns a cursor over a loader's leased batches; None if the run has no room for it."""
+        length = inspection.length_of(loader)
+        known_length, division = self._known.pop(id(loader), (-1, None))
+        if division is None or known_length != length:
+            recorded = [_Recorded(*row) for row in self._fleet.on_root(_list_recorded)]
+            division = self._divide_samples(loader, shuffle_seed, recorded)
+            if division is None and len(recorded) >= MAX_SOURCES // 2:
+                return None  # Its generator gives other batches in every process or call.
+            opened = division or self._divide_items(loader)
+            if isinstance(opened, LeasedCursor):
+                return opened
+            division = opened
+        self._known[id(loader)] = length, division
+        if len(self._known) > _MAX_KNOWN:
+            del self._known[next(iter(self._known))]
+        return DividedCursor(division, self.is_exhausted)
+
+    def close(self) -> None:
+        """Releases the loaders, which ends the workers of a stream."""
+        self._known.clear()
+
+    def is_exhausted(self) -> bool:
+        """Whether the newest draw has reached the end of the script's passes. A collective."""
+        return self._fleet.on_root(lambda data: data.is_exhausted)
+
+    def _divide_samples(
+        self, loader: object, shuffle_seed: int | None, recorded: Sequence[_Recorded]
+    ) -> Division | None:
+        """Returns a division by samples; None unless all ranks read the same data plainly."""
+        plain = _read_plainly(loader, self._fleet.group[1])
+        if not all(self._fleet.share(plain is not None)) or plain is None:
+            return None
+        seed = (
+            "" if plain.seed is None else str(plain.seed if shuffle_seed is None else shuffle_seed)
+        )
+        length = len(plain.probed.dataset)  # type: ignore[arg-type]
+        alike = [x for x in recorded if x.fingerprint and bool(x.seed) == bool(seed)]
+        shorter = {x.length for x in alike if x.length < length and not x.is_open}
+        lengths = [length, *sorted(shorter, reverse=True)[:_MAX_SHORTER]]
+        own = probing.fingerprint_spans(plain.probed, list(map(range, lengths)))
+        of_groups = self._fleet.share((plain.batch_size, length, own, seed))
+        if any(other[1:3] != of_groups[0][1:3] for other in of_groups):
+            return None
+        name = BY_CONTENTS + probing.digest_of((length, own[0], bool(seed)))
+        source = DataSource(name, length, of_groups[0][3], fingerprint=own[0], may_grow=True)
+        prints = set(zip(lengths, own, strict=True))
+        if same := [x for x in alike if (x.length, x.fingerprint) in prints]:
+            earlier = max(same, key=lambda x: x.length)
+            source = replace(source, name=earlier.name)
+        sizes = [batch_size for batch_size, *_ in of_groups]
+        drops_last = getattr(getattr(loader, "batch_sampler", None), "drop_last", False)
+        is_grouped = getattr(loader, "batch_sampler", None) is not None
+        return Division(self._fleet, loader, source, sizes, is_grouped, drops_last)
+
+    def _divide_items(self, loader: Any) -> Division | LeasedCursor[Any]:  # noqa: ANN401
+        """Returns a division by a walker, or a plain cursor if the loader draws leases itself."""
+        items, batch_size = _find_items(loader)
+        is_stream = items is loader
+        length = 0 if is_stream else inspection.length_of(items)
+        num_iterators = sum(map(len, self._ends.values())) if isinstance(items, Iterator) else 0
+        walker = Walker(loader, items, length, seed=num_iterators)
+        num_drawn = self._fleet.on_root(lambda data: data.status.num_samples)
+        walker.peek(1)
+        if self._fleet.on_root(lambda data: data.status.num_samples > num_drawn):
+            if not is_stream:
+                self._fleet.on_root(LeasedData.take_back)
+            return LeasedCursor(loader, self.is_exhausted, walker.release() if is_stream else None)
+        head = walker.peek(_HEAD_INDICES if batch_size else _HEAD_BATCHES)
+        contents = [length, list(map(probing.checksums_of, head))]
+        if not is_stream and (num_samples := inspection.length_of(loader.dataset)):
+            contents += [num_samples, probing.fingerprint_spans(loader, [range(num_samples)])]
+        digests = self._fleet.share(probing.digest_of(contents))
+        is_dealt = len(set(digests)) == 1
+        name = BY_CONTENTS + probing.digest_of(digests[:1] if is_dealt else digests)
+        if not length:
+            walker.continue_after(self._ends.setdefault(name, []))
+        length = min(self._fleet.share(length))
+        return Division(
+            self._fleet,
+            loader,
+            DataSource(name, length or ENDLESS),
+            sizes=[batch_size or 1] * (len(digests) if is_dealt else 1),
+            is_grouped=bool(batch_size),
+            drops_last=loader.batch_sampler.drop_last if batch_size else is_stream,
+            walker=walker,
+            estimate=inspection.length_of(loader) if is_stream else 0,
+        )
+
+
+def _list_recorded(data: LeasedData) -> list[_Recorded]:
+    return [
+        _Recorded(source.name, source.length, source.fingerprint, source.seed, is_open)
+        for source, is_open in data.list_sources()
+        if source.name.startswith(BY_CONTENTS)
+    ]
+
+
+class _Plain(NamedTuple):
+    """A loader that reads each sample once per epoch. Without a ``seed``, it keeps their order."""
+
+    probed: DataLoader[Any]
+    batch_size: int
+    seed: int | None
+
+
+def _read_plainly(loader: Any, num_groups: int) -> _Plain | None:  # noqa: ANN401 - any iterable
+    """Describes a loader whose sampler the run's own order can replace; None for any other."""
+    if type(loader) in (list, tuple, range, np.ndarray, torch.Tensor) and len(loader):
+        return _Plain(DataLoader(loader, batch_size=None), 1, None)
+    if not is_map_style(loader) or not (length := inspection.length_of(loader.dataset)):
+        return None
+    sampler, batch_size = _find_items(loader)
+    kind = _torch_name(sampler)
+    seed = None
+    if kind == "DistributedSampler" and sampler.num_replicas == num_groups:
+        seed = sampler.seed if sampler.shuffle else None
+    elif kind == "RandomSampler" and not sampler.replacement and len(sampler) == length:
+        seed = (sampler.generator or torch.default_generator).initial_seed()
+    elif kind != "SequentialSampler" or len(sampler) != length:
+        return None
+    # Without a batch size, a batch sampler's items would be whole batches.
+    is_plain = batch_size or loader.batch_sampler is None
+    return _Plain(loader, batch_size or 1, seed) if is_plain else None
+
+
+def _find_items(loader: Any) -> tuple[Any, int]:  # noqa: ANN401 - any iterable
+    """Returns what a walker reads, and how many of its items make a batch; 0 if each is one."""
+    if not is_map_style(loader):
+        return loader, 0
+    if (batches := loader.batch_sampler) is None:
+        return loader.sampler, 0
+    if _torch_name(batches) == "BatchSampler":
+        return batches.sampler, batches.batch_size
+    return batches, 0
+
+
+def _torch_name(sampler: object) -> str:
+    """Returns the name of a sampler's class if it is PyTorch's or a library's copy, or else ""."""
+    kind = type(sampler)
+    is_known = kind.__module__.partition(".")[0] in ("torch", "torchdata", "accelerate")
+    return kind.__name__.removeprefix("Seedable") if is_known else ""

@@ -1,0 +1,339 @@
+"""Chooses how each call of ``batches`` reads its loader, and ends the call after its passes.
+
+A call is read in one of three ways:
+
+- *Divided* by leases, which is the usual way; see `dividing`.
+- *Leased* by the script itself, through a ``FleetBatchSampler`` or ``learner.data``.
+- *Recorded*: the learner reads all of the loader, and records its position. That is for a run
+  without leases, and for a loader whose position the script or its own state determines.
+
+If the run has no length of its own, a call ends after its passes over the data. The learner then
+rests at a meeting, from which it may return with the samples that another site has lost.
+"""
+
+from __future__ import annotations
+
+import itertools
+import math
+import weakref
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any, Final, TypeVar
+
+import torch
+
+from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.settings import RunSettings
+from decoupled_diloco.values.endings import RunProgress
+from learner_client.data.cursor import Cursor, LeasedCursor, empty_loader_error, loader_parts
+from learner_client.data.dividing import DividedCursor, Divider, Fleet, is_map_style
+from learner_client.data.leased_data import LeasedData
+from learner_client.data.loaders import inspection
+from learner_client.data.loaders.reader import MANY_STEPS, Reader
+from learner_client.services.script import Script
+from learner_client.step.rest import Outcome
+
+T = TypeVar("T")
+
+_PARTS_OF_A_PASS: Final = 1_000_000
+"""A recorded loader's progress counts in these, because its samples may be unknown."""
+_MAX_ACCUMULATED: Final = 64
+
+
+class OneProcess:
+    """The `Fleet` of a learner that is no island."""
+
+    group = (0, 1)
+    are_all_reading = True
+
+    def __init__(self, data: Callable[[], LeasedData]) -> None:
+        self._data = data
+
+    def on_root(self, work: Callable[[LeasedData], T]) -> T:
+        """See `Fleet`."""
+        return work(self._data())
+
+    def share(self, value: T) -> list[T]:
+        """See `Fleet`."""
+        return [value]
+
+
+class Passes:
+    """The calls of ``batches`` in one process.
+
+    Args:
+        script: the process's declarations.
+        fleet: reaches the leases and the other ranks.
+        meet: rests at the next meeting. It returns None if the caller is not the training thread.
+        follow_run: brings the run's progress to the schedulers on all ranks.
+
+    Attributes:
+        is_seeded: whether the script has asked for a seed of its own to draw its data.
+        is_complete: whether the newest call has made its passes, and no step has followed.
+        has_length: whether a call has set the length of the run.
+        samples_per_step: the leased samples in the fullest step of the newest divided loader, or 0.
+    """
+
+    def __init__(
+        self,
+        script: Script,
+        fleet: Fleet,
+        *,
+        meet: Callable[[], Outcome | None],
+        follow_run: Callable[[], None],
+    ) -> None:
+        self.script = script
+        self.fleet = fleet
+        self.meet = meet
+        self.follow_run = follow_run
+        self.is_seeded = False
+        self.is_complete = False
+        self.has_length = False
+        self.samples_per_step = 0
+        self.recorded_epochs = 0.0
+        """The passes that earlier calls have made over recorded loaders."""
+        self._divider = Divider(fleet)
+        self._calls: weakref.WeakSet[Call[Any]] = weakref.WeakSet()
+        self._asked_at = 0
+
+    def open(
+        self,
+        loader: Iterable[T],
+        run: RunSettings,
+        *,
+        epochs: float | None,
+        start: int | None,
+        shuffle_seed: int | None,
+    ) -> Call[T]:
+        """Returns the cursor of a call, which has not started the loader yet.
+
+        Raises:
+            UsageError: ``CONFIG_INVALID`` unless ``epochs`` is a finite number above 0.
+        """
+        if epochs is not None and not (hasattr(epochs, "__float__") and 0 < epochs < math.inf):
+            raise UsageError(Reason.CONFIG_INVALID, f"epochs is {epochs!r}; give a number above 0")
+        call = Call(self, loader, 0.0 if run.has_end else float(epochs or run.epochs), shuffle_seed)
+        may_lease = run.data_mode == "leases"
+        if may_lease and (sampler := _find_fleet_sampler(loader)) is not None and not start:
+            sampler.read_by(loader)
+            call.cursor = LeasedCursor(loader, self._divider.is_exhausted)
+        elif not may_lease or start is not None or self._keeps_position(loader):
+            call.record(start)
+        self._calls.add(call)
+        return call
+
+    def _keeps_position(self, loader: object) -> bool:
+        """Whether something other than the leases must position a loader."""
+        session = self.script.session
+        if session is not None and not session.data.may_wait:
+            return True  # Under ``async with``, waiting for a lease would block its arrival.
+        if inspection.follows_local_step(loader) or not self.script.position.joined.resumes:
+            return True
+        is_stream = not is_map_style(loader)
+        return is_stream and (inspection.has_state(loader) or self.is_seeded)
+
+    def divide(self, call: Call[T]) -> None:
+        """Gives a call its cursor, when the script asks for the first batch."""
+        length = inspection.length_of(call.loader)
+        waiting = [other for other in self._calls if other.cursor is None and not other.is_closed]
+        alike = [other for other in waiting if inspection.length_of(other.loader) == length]
+        if not self.fleet.are_all_reading:
+            call.record()
+        elif length and len(alike) > 1:
+            # They may hold pairs, as for zip(), which separate leases would tear apart.
+            for other in sorted(alike, key=lambda other: other.number):
+                other.record()
+        elif torch.is_grad_enabled():
+            call.cursor = self._divider.open(call.loader, call.shuffle_seed)
+        else:  # An evaluation reads all its batches, and trains none.
+            call.epochs = 0.0
+        if call.cursor is None:
+            call.record()
+
+    def before_step(self) -> None:
+        """Tells the leases how many of the batches so far this step has trained."""
+        self.is_complete = False
+        session = self.script.session
+        num_ahead = 0
+        for call in list(self._calls):
+            if isinstance(cursor := call.cursor, DividedCursor):
+                call.undo_skip()
+                size = (call.num_given - call.num_ahead) * sum(cursor.division.sizes)
+                call.samples_per_step = max(call.samples_per_step, size)
+                self.samples_per_step = call.samples_per_step if size > 0 else self.samples_per_step
+            if isinstance(cursor, Reader):
+                cursor.num_ahead = call.num_ahead
+            else:
+                num_ahead += call.num_ahead
+            call.num_given = call.num_ahead
+        if session is None:
+            return
+        session.data.num_ahead = num_ahead
+        if session.data.goals.epochs and session.exchange.core.global_step != self._asked_at:
+            self._asked_at = session.exchange.core.global_step
+            session.data.ask()  # The answer has the fleet's progress.
+
+    def has_leased_data(self) -> bool:
+        """Whether rank 0 has drawn leased samples that are more than the numbers of steps."""
+        session = self.script.session
+        are_numbers = any(type(call.loader) in (range, itertools.count) for call in self._calls)
+        return session is not None and session.data.status.num_samples > 0 and not are_numbers
+
+    def count_fleet_steps(self, progress: RunProgress) -> float | None:
+        """Returns the steps that this script would have taken alone; None if it divides nothing."""
+        is_shared = self.has_length and self.samples_per_step
+        return progress.own_samples / self.samples_per_step if is_shared else None
+
+    def close(self) -> None:
+        """Releases the loaders."""
+        self._divider.close()
+
+
+def _find_fleet_sampler(loader: object) -> Any:  # noqa: ANN401 - its module imports this one's users
+    """Returns the ``FleetBatchSampler`` among a loader's parts or their parts, if there is one."""
+    parts = (inner for part in loader_parts(loader) for inner in loader_parts(part))
+    return next((part for part in parts if hasattr(type(part), "read_by")), None)
+
+
+class Call(Cursor[T]):
+    """The cursor of one call of ``batches``.
+
+    Attributes:
+        epochs: the passes that it makes; 0 if it goes on until the run ends.
+        cursor: reads the loader; None until the first batch, if it may be divided.
+        number: counts the calls of the process.
+        num_given: the batches yielded since the last step, plus that step's `num_ahead`.
+        num_ahead: batches that a trainer has fetched, but does not train in this step.
+        samples_per_step: see `Passes`.
+    """
+
+    _num_calls = 0
+
+    def __init__(
+        self, passes: Passes, loader: Iterable[T], epochs: float, shuffle_seed: int | None
+    ) -> None:
+        super().__init__(loader)
+        self.epochs = epochs
+        self.shuffle_seed = shuffle_seed
+        self.cursor: Cursor[T] | None = None
+        self.number = Call._num_calls = Call._num_calls + 1
+        self.num_given = 0
+        self.num_ahead = 0
+        self.samples_per_step = 0
+        self._passes = passes
+        self._is_first_batch = True
+        self._num_dropped = 0
+
+    def record(self, start: int | None = None) -> None:
+        """Lets it read all of the loader, at a recorded position."""
+        self.cursor = self._passes.script.position.loaders.add(
+            self.loader, start, self.shuffle_seed
+        )
+
+    def check(self) -> None:
+        """See `Cursor`."""
+        if self.cursor is not None:
+            self.cursor.check()
+
+    def begin(self) -> None:
+        """See `Cursor`."""
+        passes = self._passes
+        if (session := passes.script.session) is not None:
+            session.data.goals.epochs = self.epochs  # A look at the loader may draw leases.
+        if self.cursor is None:
+            passes.divide(self)
+        assert self.cursor is not None, "chosen"
+        self.cursor.check()
+        self.cursor.begin()
+        passes.has_length |= bool(self.epochs)
+        passes.is_complete &= not self.epochs
+
+    def next_batch(self) -> T:
+        """See `Cursor`. At the end of its passes, it waits for the other sites."""
+        while True:
+            try:
+                return self.next_own_batch()
+            except StopIteration:
+                if self.undo_skip():
+                    continue
+                outcome = None if self.epochs else Outcome.STOPPED
+                if self.epochs and self._passes.fleet.are_all_reading:
+                    outcome = self._passes.meet()
+                if outcome is not Outcome.LEASED:
+                    self._end(outcome)
+                    raise
+
+    def next_own_batch(self) -> T:
+        """Like `next_batch`, but raises StopIteration as soon as this site has no batch left."""
+        cursor = self.cursor
+        assert cursor is not None, "begun"
+        is_counted = self.epochs and isinstance(cursor, Reader)
+        batch = self._next_recorded(cursor) if is_counted else cursor.next_batch()  # type: ignore[arg-type]
+        self.num_given += 1
+        if self.epochs and self._is_first_batch and self._passes.fleet.are_all_reading:
+            self._is_first_batch = False
+            self._passes.follow_run()  # Only now is the run's length known.
+        return batch
+
+    def _end(self, outcome: Outcome | None) -> None:
+        passes = self._passes
+        if outcome is not Outcome.STOPPED:
+            passes.is_complete = True
+            if isinstance(self.cursor, Reader):
+                self._count_recorded(self.epochs)
+                passes.recorded_epochs += self.epochs
+            if passes.script.session is not None:
+                passes.script.session.data.goals.num_calls += 1
+        self.close()
+
+    def _next_recorded(self, reader: Reader[T]) -> T:
+        """Returns the next batch of a recorded loader. Raises StopIteration after the passes."""
+        passes = self._passes
+        for has_epoch_ended in (False, True, True):
+            done = reader.epochs.num_passes
+            # A `FleetBatchSampler` on a fixed shard has no end, and states its own epochs.
+            stated = passes.script.probe.recorded_epochs if reader.is_self_positioned else None
+            if stated is not None:
+                done = stated - passes.recorded_epochs
+            may_end = has_epoch_ended or stated is not None or self.epochs % 1
+            if done > self.epochs or (done == self.epochs and may_end):
+                raise StopIteration
+            if reader.epochs.length or stated is not None or reader.is_self_positioned:
+                self._count_recorded(done)
+            try:
+                return reader.next_batch(within_epoch=True)
+            except StopIteration:
+                if isinstance(self.loader, Iterator):
+                    raise
+        raise empty_loader_error()
+
+    def _count_recorded(self, done: float) -> None:
+        """Sets the progress by this learner's own passes, of which the leader knows nothing."""
+        before = self._passes.recorded_epochs
+        if (session := self._passes.script.session) is not None:
+            counts = (round(_PARTS_OF_A_PASS * (before + part)) for part in (done, self.epochs))
+            session.exchange.on_samples_counted(*counts)
+
+    def undo_skip(self) -> bool:
+        """Takes the batches back if a restarted script drops those that it has trained before.
+
+        The leases hold only untrained samples, so those would be lost. The sign is that the script
+        has taken far more batches than a step needs, before its first. Returns whether that is so.
+        """
+        position = self._passes.script.position
+        cursor = self.cursor
+        if not (isinstance(cursor, DividedCursor) and position.is_restarting):
+            return False
+        self._num_dropped += self.num_given
+        is_skipping = self.num_given > MANY_STEPS and not isinstance(self.loader, Iterator)
+        if not is_skipping or self._num_dropped > _MAX_ACCUMULATED * position.joined.local_step:
+            return False
+        cursor.restart()
+        self._passes.fleet.on_root(LeasedData.take_back)
+        self.num_given = 0
+        return True
+
+    def close(self) -> None:
+        """See `Cursor`."""
+        self.is_closed = True
+        if self.cursor is not None:
+            self.cursor.close()

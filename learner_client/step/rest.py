@@ -1,0 +1,90 @@
+"""A learner's wait at a meeting, in a run whose length is the script's.
+
+The training thread has no batch left, so no step boundary will come. It therefore does a boundary's
+work here, again and again: it writes updates, and copies the fragments that have unpushed steps.
+The leader pulls these without a new step, which is the *last sync*. The wait ends when the leader
+says so, or when it leases samples that another learner has lost.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import time
+from collections.abc import Callable
+from enum import StrEnum
+from typing import Final
+
+from learner_client.core.progress import Reminder
+from learner_client.data.leased_data import LeasedData
+from learner_client.data.leases.place import LAST_MEETING, Rest
+from learner_client.state.exchange import Exchange
+from learner_client.state.view import view_of
+from learner_client.step.boundary import Boundary
+
+_LOG: Final = logging.getLogger("learner_client")
+
+_ASK_EVERY_S: Final = 0.05
+
+
+class Outcome(StrEnum):
+    """Why a rest has ended."""
+
+    MET = "met"
+    LEASED = "leased"
+    STOPPED = "stopped"
+
+
+def rest(
+    exchange: Exchange,
+    data: LeasedData,
+    boundary: Boundary,
+    *,
+    is_last: bool,
+    serve_peers: Callable[[], None],
+    offline_s: float | None,
+) -> Outcome:
+    """Waits at the script's next meeting.
+
+    Args:
+        exchange: shared with the background thread.
+        data: carries the learner's place to the leader.
+        boundary: writes and copies the fragments.
+        is_last: whether the script has ended.
+        serve_peers: sends queued reports, and copies the state for a peer that restarts.
+        offline_s: how long the leader may be unreachable once the script has ended; None for ever.
+
+    Raises:
+        DilocoError: the error that ended this learner's training.
+    """
+    meeting = LAST_MEETING if is_last else data.goals.num_met + 1
+    patience_s = offline_s if is_last and offline_s is not None else math.inf
+    num_leases = data.status.num_leases
+    incarnation = None
+    online_at = time.monotonic()
+    reminder = Reminder(time.monotonic)
+    has_met = False
+    try:
+        while not has_met:
+            if exchange.connection.failure is not None:
+                raise exchange.connection.failure
+            view = view_of(exchange)
+            online_at = time.monotonic() if exchange.connection.online else online_at
+            if view.finished or view.draining or time.monotonic() > online_at + patience_s:
+                return Outcome.STOPPED
+            if not is_last and data.status.num_leases > num_leases:
+                return Outcome.LEASED
+            if view.incarnation != incarnation:  # The last report may have gone to a lost leader.
+                incarnation = view.incarnation
+                exchange.repeat_report()
+            owed = boundary.cross_at_rest()
+            serve_peers()
+            data.ask(Rest(meeting, view.local_step, owed))
+            if reminder.is_due():
+                _LOG.info("this site has trained its part, and waits for the others")
+            exchange.wait_for_updates(_ASK_EVERY_S)
+            met_at = data.goals.met_at
+            has_met = met_at is not None and exchange.holds_updates_to(met_at)
+    finally:
+        data.end_rest(has_met=has_met)
+    return Outcome.MET
