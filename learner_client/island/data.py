@@ -15,6 +15,7 @@ from learner_client.data.leased_data import LeasedData, check_not_in_worker
 from learner_client.data.leases.samples import Index, deal
 from learner_client.data.mixture import Mixture
 from learner_client.island.data_parallel import BatchGroups
+from learner_client.island.rpc.frames import frame_of, value_of
 from learner_client.island.rpc.ranks import Ranks
 
 T = TypeVar("T")
@@ -144,7 +145,8 @@ class IslandData:
 
     def share(self, value: T) -> list[T]:
         """Returns the JSON value of the first rank in each group. A collective."""
-        values = self._ranks.reduce("batches", value, combine=list)
+        # Rank 0 must see its own tuples as lists too, or it would compare them differently.
+        values = self._ranks.reduce("batches", value_of(frame_of(value)), combine=list)
         return [values[min(group)] for group in self._batch_groups]
 
     def indices(self, *, length: int = 0, shuffle_seed: int | None = None) -> Iterator[Index]:
