@@ -287,7 +287,9 @@ class Divider:
         is_stream = items is loader
         length = 0 if is_stream else inspection.length_of(items)
         num_iterators = sum(map(len, self._ends.values())) if isinstance(items, Iterator) else 0
-        walker = Walker(loader, items, length, seed=num_iterators)
+        num_samples = 0 if is_stream else inspection.length_of(loader.dataset)
+        is_permutation = 0 < length == num_samples
+        walker = Walker(loader, items, length, seed=num_iterators, is_permutation=is_permutation)
         num_drawn = self._fleet.on_root(lambda data: data.status.num_samples)
         walker.peek(1)
         if self._fleet.on_root(lambda data: data.status.num_samples > num_drawn):
@@ -296,7 +298,7 @@ class Divider:
             return LeasedCursor(loader, self.is_exhausted, walker.release() if is_stream else None)
         head = walker.peek(_HEAD_INDICES if batch_size else _HEAD_BATCHES)
         contents = [length, list(map(probing.checksums_of, head))]
-        if not is_stream and (num_samples := inspection.length_of(loader.dataset)):
+        if num_samples:
             contents += [num_samples, probing.fingerprint_spans(loader, [range(num_samples)])]
         digests = self._fleet.share(probing.digest_of(contents))
         is_dealt = len(set(digests)) == 1

@@ -9,11 +9,13 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import random
 import time
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Final
 
+import numpy as np
 from torch.utils.data import DataLoader
 
 from learner_client.data.cursor import empty_loader_error, loader_parts, set_epoch
@@ -32,19 +34,28 @@ class Walker:
         items: the loader itself, or its sampler.
         length: the items to take in each epoch, or 0 to find out at its end.
         seed: added to the epoch to seed the generators.
+        is_permutation: whether the items are all of a data set's indices. A seed that the sampler
+            keeps then decides only their order, and not a split, so it is replaced too.
 
     Attributes:
         ends: the position after each epoch that has been read to its end.
     """
 
     def __init__(
-        self, loader: object, items: Iterable[Any], length: int = 0, seed: int = 0
+        self,
+        loader: object,
+        items: Iterable[Any],
+        length: int = 0,
+        *,
+        seed: int = 0,
+        is_permutation: bool = False,
     ) -> None:
         self.ends: list[int] = []
         self._loader = loader
         self._source = items
         self._length = length
         self._seed = seed
+        self._is_permutation = is_permutation
         self._generators = Generators(loader)
         self._states: dict[str, bytes] = {}
         self._attributes: dict[int, SavedAttributes] = {}
@@ -156,6 +167,8 @@ class Walker:
             self._attributes[epoch] = SavedAttributes(mutable)
             self._attributes.pop(epoch - _KEPT_EPOCHS, None)
         self._generators.seed(self._seed + epoch)
+        if self._is_permutation:
+            _replace_seeds(self._source, epoch)
         set_epoch(self._loader, epoch)
         if not self._length:
             return iter(self._source)
@@ -172,3 +185,15 @@ class Walker:
         finally:
             self._states = self._generators.states()
             self._generators.load(of_script)
+
+
+def _replace_seeds(sampler: object, seed: int) -> None:
+    """Sets the seeds and the generators among a sampler's attributes."""
+    attributes = getattr(sampler, "__dict__", {})
+    for name, value in attributes.items():
+        if name.endswith("seed") and isinstance(value, int | np.integer | None):
+            attributes[name] = value if isinstance(value, bool) else seed
+        elif isinstance(value, random.Random | np.random.RandomState):
+            value.seed(seed)
+        elif isinstance(value, np.random.Generator):
+            value.bit_generator.state = type(value.bit_generator)(seed).state

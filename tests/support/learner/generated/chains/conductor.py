@@ -54,6 +54,7 @@ def _run_chain(recipe, folder, hub, variables):
                 shutil.rmtree(folder / "learner", ignore_errors=True)
             if recipe.restarts_hub:
                 hub.restart()
+                hub.await_claims([])  # The only learner is gone, and its successor claims nothing.
         if code == 0 and "resubmit" not in keys:
             return
 
