@@ -4,13 +4,11 @@ Leaders, standbys and exports all compute the step.
 """
 
 from decoupled_diloco.outer.optimizer import Moments, OuterOptimizer, OuterSettings, Push
-from decoupled_diloco.outer.optimizers.cgad import GatedAdam
 from decoupled_diloco.outer.state import FragmentState
 from decoupled_diloco.outer.step import OuterStep
 
 __all__ = [
     "FragmentState",
-    "GatedAdam",
     "Moments",
     "OuterOptimizer",
     "OuterSettings",

@@ -87,11 +87,6 @@ class FragmentState:
             is_fresh=is_fresh,
         )
 
-    @property
-    def second_moment(self) -> Floats | None:
-        """The vector of that name in `extra`, if there is one."""
-        return self.extra.get("second_moment")
-
     def within(self, start: int, stop: int) -> FragmentState:
         """Returns the state of a range, without a copy."""
         vectors = {name: x[start:stop] for name, x in self.all_named().items()}

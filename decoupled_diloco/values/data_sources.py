@@ -142,11 +142,6 @@ class DataSource:
         """The positions in one epoch of its leases; 0 if they count through all epochs."""
         return self.first_length if self.leases_end_with_epoch else 0
 
-    @property
-    def has_plain_order(self) -> bool:
-        """Whether its name, length and seed alone determine its order."""
-        return not (self.block_size or self.growth)
-
     def has_order_of(self, other: DataSource) -> bool:
         """Whether each position holds the same sample in both, given the same name and seed."""
         return (

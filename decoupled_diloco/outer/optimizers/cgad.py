@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from typing import ClassVar, Final, Self
+from typing import ClassVar, Final
 
 import numpy as np
 
@@ -13,7 +13,6 @@ from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.kernels import Floats, backend
 from decoupled_diloco.outer.optimizer import Moments, OuterOptimizer, OuterSettings, Push
 from decoupled_diloco.outer.state import FragmentState
-from decoupled_diloco.outer.step import Rule
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.versions import SLAB
 
@@ -48,12 +47,12 @@ class Cgad(OuterOptimizer):
         return push._replace(weight=push.weight * gate_at(push.age))
 
     def numbers(self, count: int, pushes: Sequence[tuple[float, int]]) -> Mapping[str, float]:
-        """Returns the numbers of `GatedAdam`. The gate is 1 if no push has any weight."""
+        """See `numbers_at`. The gate is 1 if no push has any weight."""
         total = gated = 0.0
         for weight, age in pushes:  # the rounding of sum() depends on Python's version
             total = total + weight
             gated = gated + weight * gate_at(age)
-        return GatedAdam.at(count, self.run.outer_momentum, gated / total if total else 1.0).numbers
+        return numbers_at(count, self.run.outer_momentum, gated / total if total else 1.0)
 
     @classmethod
     def step(
@@ -75,7 +74,7 @@ class Cgad(OuterOptimizer):
         first step, and it keeps the step short after a rollback or a change of optimizer.
 
         Raises:
-            ValueError: the numbers are not those of a `GatedAdam`.
+            ValueError: a number is missing or out of range.
         """
         gate, first_bias, second_bias = _checked(numbers)
         if gate == 0:
@@ -104,27 +103,15 @@ class Cgad(OuterOptimizer):
         return Moments(gradient, momentum, {"second_moment": second})
 
 
-class GatedAdam(Rule):
-    """The `Rule` of one step of CGAD.
+def numbers_at(count: int, mu: float, gate: float) -> dict[str, float]:
+    """Returns the numbers that the log holds for one step.
 
     Args:
+        count: the fragment's merge number, which starts at 1.
+        mu: the outer momentum.
         gate: s, from 0 for a gradient that is dropped to 1 for a fresh one.
-        first_bias: ``1 - mu^t`` at the fragment's merge number t.
-        second_bias: ``1 - beta2^t``.
-
-    Raises:
-        ValueError: a number is out of range.
     """
-
-    def __init__(self, *, gate: float, first_bias: float, second_bias: float) -> None:
-        numbers = {"gate": gate, "first_bias": first_bias, "second_bias": second_bias}
-        super().__init__(optimizer="cgad", numbers=numbers)
-        self.gate, self.first_bias, self.second_bias = _checked(numbers)
-
-    @classmethod
-    def at(cls, count: int, mu: float, gate: float) -> Self:
-        """Returns the rule for a fragment's merge number ``count``, which starts at 1."""
-        return cls(gate=gate, first_bias=1 - mu**count, second_bias=1 - _BETA2**count)
+    return {"gate": gate, "first_bias": 1 - mu**count, "second_bias": 1 - _BETA2**count}
 
 
 def _checked(numbers: Mapping[str, float]) -> tuple[float, float, float]:

@@ -14,13 +14,14 @@ from decoupled_diloco.codecs import get_codec
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.kernels import Floats, Sum, backend
 from decoupled_diloco.layout import Layout, Role, ranges_of
-from decoupled_diloco.outer import FragmentState, GatedAdam, OuterSettings, OuterStep
+from decoupled_diloco.outer import FragmentState, OuterSettings, OuterStep
 from decoupled_diloco.outer.matrices import MatrixWork, lookup_tables, matrices_in, of_vocabulary
 from decoupled_diloco.outer.measuring import locally
-from decoupled_diloco.outer.optimizers.cgad import gate_at
+from decoupled_diloco.outer.optimizers.cgad import gate_at, numbers_at
 from decoupled_diloco.outer.optimizers.heloco import correcting
 from decoupled_diloco.outer.optimizers.isoloco import Tiling
 from decoupled_diloco.outer.optimizers.isoloco_wide import flatten
+from decoupled_diloco.outer.step import Rule
 from decoupled_diloco.recipes import CLASSIC, WIDE_OPTIMIZERS
 from decoupled_diloco.rpc.wire import incarnation_from, version_from
 from decoupled_diloco.settings import RunSettings
@@ -482,7 +483,7 @@ class Oracle:
             matrix *= merged != 0
         self._counts["matrices_flattened"] += not np.array_equal(matrix, merged)
 
-    def _adam(self, global_step: int, accepted: list[_Accepted]) -> GatedAdam | None:
+    def _adam(self, global_step: int, accepted: list[_Accepted]) -> Rule | None:
         if self._settings.outer_optimizer != "cgad":
             return None
         total = 0.0
@@ -491,7 +492,8 @@ class Oracle:
         for push in accepted:
             total = total + push.weight
             gated = gated + push.weight * gate_at(push.age)
-        return GatedAdam.at(count, self._settings.outer_momentum, gated / total if total else 1.0)
+        numbers = numbers_at(count, self._settings.outer_momentum, gated / total if total else 1.0)
+        return Rule(optimizer="cgad", numbers=numbers)
 
     # -- the leader's engine ---------------------------------------------------------------------
 

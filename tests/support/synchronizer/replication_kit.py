@@ -20,7 +20,9 @@ from benchmarks.harness.polling import until
 from decoupled_diloco.codecs import chunk_messages, get_codec, payload_digest
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Layout, Strategy, TensorSpec, build_layout
-from decoupled_diloco.outer import FragmentState, GatedAdam, OuterSettings, OuterStep
+from decoupled_diloco.outer import FragmentState, OuterSettings, OuterStep
+from decoupled_diloco.outer.optimizers.cgad import numbers_at
+from decoupled_diloco.outer.step import Rule
 from decoupled_diloco.protocol import PROTOCOL_VERSION
 from decoupled_diloco.rpc.channel import add_port, open_channel, server_options
 from decoupled_diloco.rpc.claims import Claim, claim_from
@@ -64,6 +66,7 @@ LAYOUT: Layout = build_layout(
 DESCRIPTION: dict[str, object] = {"layout": layout_description(LAYOUT)}
 
 Fragments = dict[int, FragmentState]
+ADAM = Rule(optimizer="cgad", numbers=numbers_at(2, 0.5, 0.8))
 
 
 def claim_of(term: int, leader_id: str = "leader-1", key: bytes = KEY) -> Claim:
@@ -128,7 +131,7 @@ class Lineage:
         other._open_store()
         return other
 
-    def round(self, num_rounds: int = 1, adam: GatedAdam | None = None) -> Persisted:
+    def round(self, num_rounds: int = 1, adam: Rule | None = None) -> Persisted:
         """Takes more outer steps, and returns the last."""
         for _ in range(num_rounds):
             term, step = self.record.term, self.record.global_step + 1

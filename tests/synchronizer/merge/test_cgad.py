@@ -83,4 +83,4 @@ def test_a_run_can_change_to_cgad_and_back():
     before = merge(SEED, 50, (PUSHES[0], 1.0, 0), run=nesterov).state
     after = merge(before, 51, (PUSHES[1], 1.0, 0)).state
     assert 0 < np.abs(after.published - before.published).max() < RATE
-    assert merge(after, 52, (PUSHES[2], 1.0, 0), run=nesterov).state.second_moment is None
+    assert not merge(after, 52, (PUSHES[2], 1.0, 0), run=nesterov).state.extra

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from decoupled_diloco.outer import GatedAdam
 from decoupled_diloco.rpc.wire import held_to
 from decoupled_diloco.storage.range_files import Position
-from tests.support.synchronizer.replication_kit import Lineage, hello, leading, raw_stream
+from tests.support.synchronizer.replication_kit import ADAM, Lineage, hello, leading, raw_stream
 
 
 def checkpointing():
@@ -22,7 +21,7 @@ def steps_in(lineage):
     return sorted(file.position.global_step for file in entries)
 
 
-@pytest.mark.parametrize(("adam", "most"), [(None, 6), (GatedAdam.at(2, 0.5, 0.8), 8)])
+@pytest.mark.parametrize(("adam", "most"), [(None, 6), (ADAM, 8)])
 def test_entries_stay_up_to_the_size_of_the_state(adam, most):
     """These gradients are bf16, and the optimizer has three or four fp32 vectors."""
     lineage = checkpointing()

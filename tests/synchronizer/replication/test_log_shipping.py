@@ -12,7 +12,7 @@ import pytest
 
 from benchmarks.harness.polling import until
 from decoupled_diloco.errors import DilocoError, Reason
-from decoupled_diloco.outer import GatedAdam, OuterStep
+from decoupled_diloco.outer import OuterStep
 from synchronizer_server.core.replication import ReplicationCore
 from synchronizer_server.replication.leader import Shipper
 from synchronizer_server.replication.messages import GRADIENT, TENSOR_NAMES, ProgressReporter
@@ -22,6 +22,7 @@ from tests.simulation.harness.machine import kind_of
 from tests.simulation.harness.memory_volume import MemoryVolume
 from tests.support.synchronizer.inline_runner import InlineRunner
 from tests.support.synchronizer.replication_kit import (
+    ADAM,
     LAYOUT,
     SETTINGS,
     Lineage,
@@ -106,7 +107,7 @@ async def test_standby_catches_up_by_entries_unless_states_are_smaller(num_misse
 
 
 async def test_second_moment_of_cgad_is_sent_with_the_states_that_have_one(received):
-    lineage, standby, adam = Lineage(), Standby(), GatedAdam.at(2, 0.5, 0.8)
+    lineage, standby, adam = Lineage(), Standby(), ADAM
     lineage.round(1, adam)
     async with leading(lineage) as led, standby.following(led.address):
         await standby.has(lineage)
