@@ -9,7 +9,6 @@ term, and `give_up` when it cannot or must stop. Claims arrive at any time throu
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import random
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Sequence
@@ -18,6 +17,7 @@ from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.claims import Claim
+from decoupled_diloco.rpc.reachability import is_set_within
 from decoupled_diloco.telemetry.logs import ChangeLogger
 from synchronizer_server.core import election as lease
 from synchronizer_server.core.election import (
@@ -144,11 +144,7 @@ class Leadership:
             while True:
                 self._do(self.core.tick(self._clock()))
                 delay = max(self.core.wake_at() - self._clock(), 0.001)
-                changed = self._changed
-                # Not wait_for, which in Python 3.11 may swallow a cancellation.
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(delay):
-                        await changed.wait()
+                await is_set_within(self._changed, delay)
         finally:
             for task in self._tasks:
                 task.cancel()

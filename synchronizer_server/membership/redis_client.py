@@ -26,6 +26,7 @@ from synchronizer_server.membership.lease_base import NotReplicatedError
 from synchronizer_server.membership.redis_address import RedisAddress, parse_redis_address
 from synchronizer_server.membership.redis_connections import Command, Connection, Connections
 from synchronizer_server.membership.redis_credentials import RedisFiles, watch_credentials
+from synchronizer_server.tasks import cancel
 
 logger = logging.getLogger(__name__)
 
@@ -132,9 +133,7 @@ class PrimaryLocator:
                     if 2 * max(votes.values(), default=0) > len(sentinels):
                         break
         finally:
-            for task in tasks:
-                task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
+            await cancel(*tasks)
         if not votes:
             reasons = "; ".join(f"{sentinel}: {why}" for sentinel, why in failures.items())
             raise redis_errors.RedisError(f"no Sentinel names a primary; {reasons}")

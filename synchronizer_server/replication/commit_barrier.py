@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 from collections.abc import Callable
 
 from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.rpc.reachability import is_set_within
 from synchronizer_server.core import replication
 from synchronizer_server.core.replication import ReplicationCore
 from synchronizer_server.election.leadership import Leadership
@@ -97,10 +97,7 @@ class CommitBarrier:
     async def _pass(self) -> None:
         """Advances the core, then waits for a change or for the next deadline."""
         self._advance()
-        changed = self._changed
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(self._delay_s()):
-                await changed.wait()
+        await is_set_within(self._changed, self._delay_s())
 
     def _cancel_writes(self) -> None:
         for task in self._writes:

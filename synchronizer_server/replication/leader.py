@@ -78,10 +78,11 @@ class _Plan(NamedTuple):
     held: Held | None = None
 
 
+@dataclasses.dataclass(frozen=True, slots=True)
 class Shipper:
     """Sends records to one standby. Reading and hashing run off the event loop.
 
-    Args:
+    Attributes:
         claim: the leader's claim.
         runner: encodes tensors.
         newest: returns the newest record with the states of all fragments.
@@ -89,17 +90,10 @@ class Shipper:
             They are sent from memory.
     """
 
-    def __init__(
-        self,
-        claim: Claim,
-        runner: Runner,
-        newest: Callable[[], Persisted],
-        damaged: set[int],
-    ) -> None:
-        self._claim = claim
-        self._runner = runner
-        self._newest = newest
-        self._damaged = damaged
+    claim: Claim
+    runner: Runner
+    newest: Callable[[], Persisted]
+    damaged: set[int]
 
     def messages(self, shipment: Shipment) -> Messages:
         """Yields a record and its tensors. Call it right after `Outbox.take`, without awaiting.
@@ -110,8 +104,8 @@ class Shipper:
         """
         if shipment.held is None:
             return self._messages(shipment)
-        newest = self._newest().fragments
-        states = {p: newest[p] for p in self._damaged.intersection(shipment.fragments)}
+        newest = self.newest().fragments
+        states = {p: newest[p] for p in self.damaged.intersection(shipment.fragments)}
         return self._messages(dataclasses.replace(shipment, states=states))
 
     async def _messages(self, shipment: Shipment) -> Messages:
@@ -125,7 +119,7 @@ class Shipper:
                 sum(len(plan.entries) for plan in plans),
                 sum(bool(plan.names) for plan in plans),
             )
-        yield record_message(self._claim, shipment.cut.record, count)
+        yield record_message(self.claim, shipment.cut.record, count)
         reach(FaultPoint.MID_REPLICATE)
         for fragment, plan in zip(shipment.fragments, plans, strict=True):
             for job in await self._jobs(shipment, fragment, plan):
@@ -135,9 +129,9 @@ class Shipper:
     async def _read(self, fragment: int, job: Callable[[], T]) -> T:
         """Runs a job that may read the files of a fragment."""
         try:
-            return await self._runner.submit(job)
+            return await self.runner.submit(job)
         except DilocoError as error:
-            self._damaged.add(fragment)
+            self.damaged.add(fragment)
             logger.error("fragment %d is sent to standbys from memory: %s", fragment, error)
             # The store's own error would tell the standby to repair a store that is intact.
             raise DilocoError(
@@ -149,9 +143,9 @@ class Shipper:
         if fragment in shipment.entries:
             return _Plan(entries=(shipment.entries[fragment],))
         held = (shipment.held or {}).get(fragment)
-        if held is not None and fragment not in self._damaged:
+        if held is not None and fragment not in self.damaged:
             cut = shipment.cut
-            most = state_bytes(self._newest().fragments[fragment])
+            most = state_bytes(self.newest().fragments[fragment])
             find = partial(cut.log.entries_since, cut.target(fragment), Position.of(held), most)
             entries = await self._read(fragment, find)
             if entries is not None and len(entries.files) <= MAX_ENTRIES:
@@ -160,7 +154,7 @@ class Shipper:
         return _Plan(names=TENSOR_NAMES[:1] if state and state.is_fresh else TENSOR_NAMES)
 
     def _in_memory(self, shipment: Shipment, fragment: int) -> FragmentState | None:
-        newest = self._newest()
+        newest = self.newest()
         if newest.record.versions[fragment] == shipment.cut.record.versions[fragment]:
             return newest.fragments[fragment]
         return shipment.states.get(fragment)

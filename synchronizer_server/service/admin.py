@@ -21,7 +21,7 @@ from synchronizer_server.leader.frozen import list_unshared_digests
 from synchronizer_server.leader.idempotency import IdempotentRequests
 from synchronizer_server.leader.joining import JoinHandler
 from synchronizer_server.leader.status import status_message
-from synchronizer_server.rpc.answers import Context, answer, refuse, unary
+from synchronizer_server.rpc.answers import Context, refuse, unary
 from synchronizer_server.rpc.convert import check_id
 from synchronizer_server.store.base import RunDescription
 
@@ -45,15 +45,33 @@ class AdminService(rpc.AdminServiceServicer):
         self._once = IdempotentRequests()
         self._listed: tuple[Layout | None, pb.GetRunResponse] = None, pb.GetRunResponse()
 
-    async def GetRun(self, request: pb.GetRunRequest, context: Context) -> pb.GetRunResponse:
+    @unary
+    async def GetRun(self, request: pb.GetRunRequest) -> pb.GetRunResponse:
         """Returns the settings and the layout of the run."""
-        return await answer(context, self._get_run(request))
+        protocol = negotiate(request, us="the synchronizer", them="the caller")
+        engine = self._engine
+        listing = await self._listing(is_full=request.lists_unshared)
+        response = pb.GetRunResponse(
+            settings=settings_to_proto(engine.deps.settings),
+            seeded=engine.core.state.seeded,
+            claim=engine.claim(),
+            protocol_version=protocol,
+            origin=self._joins.origin,
+            shard_addresses=engine.fragments.addresses,
+        )
+        response.MergeFrom(listing)
+        return response
 
-    async def GetStatus(
-        self, request: pb.GetStatusRequest, context: Context
-    ) -> pb.GetStatusResponse:
+    @unary
+    async def GetStatus(self, request: pb.GetStatusRequest) -> pb.GetStatusResponse:
         """Returns the leader's current status."""
-        return await answer(context, self._get_status(request))
+        status = self.status()
+        if request.lists_curves:
+            async with self._listing_curves:  # One thread at most competes with the event loop.
+                status.curves.CopyFrom(
+                    await asyncio.to_thread(curves_to, self._engine.curves.current)
+                )
+        return status
 
     @unary
     async def SetQuorum(self, request: pb.SetQuorumRequest) -> pb.SetQuorumResponse:
@@ -94,30 +112,6 @@ class AdminService(rpc.AdminServiceServicer):
     def status(self) -> pb.GetStatusResponse:
         """Returns the leader's current status."""
         return status_message(self._engine, self._joins.labels, self._joins.releases)
-
-    async def _get_status(self, request: pb.GetStatusRequest) -> pb.GetStatusResponse:
-        status = self.status()
-        if request.lists_curves:
-            async with self._listing_curves:  # One thread at most competes with the event loop.
-                status.curves.CopyFrom(
-                    await asyncio.to_thread(curves_to, self._engine.curves.current)
-                )
-        return status
-
-    async def _get_run(self, request: pb.GetRunRequest) -> pb.GetRunResponse:
-        protocol = negotiate(request, us="the synchronizer", them="the caller")
-        engine = self._engine
-        listing = await self._listing(is_full=request.lists_unshared)
-        response = pb.GetRunResponse(
-            settings=settings_to_proto(engine.deps.settings),
-            seeded=engine.core.state.seeded,
-            claim=engine.claim(),
-            protocol_version=protocol,
-            origin=self._joins.origin,
-            shard_addresses=engine.fragments.addresses,
-        )
-        response.MergeFrom(listing)
-        return response
 
     async def _listing(self, *, is_full: bool) -> pb.GetRunResponse:
         """Returns the lists of tensors. The usual one is kept, because every leader probe asks."""

@@ -50,6 +50,7 @@ from synchronizer_server.shards.transfer import (
 )
 from synchronizer_server.store.base import RunDescription
 from synchronizer_server.store.range_log import MAX_UNSYNCED_ROUNDS
+from synchronizer_server.tasks import cancel
 
 RETRY_S: Final = 0.25
 """Seconds between two attempts to connect."""
@@ -166,9 +167,7 @@ class Shards:
             group.on_lost = lambda _: None
             group.fail(DilocoError(Reason.UNAVAILABLE, "the connection to the shards is closed"))
             self.lateness = None
-            for task in tasks:
-                task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
+            await cancel(*tasks)
             for link in group.links:
                 link.view.info.num_loaded = 0
                 link.view.slowdown = None

@@ -26,6 +26,7 @@ from diloco_fleet.doctor.findings import Check
 from learner_client.train.corpus import TRAIN_FILE, write_corpus
 from learner_client.train.settings import TrainSettings
 from learner_client.train.tokenizer import build_tokenizer
+from synchronizer_server.rpc.answers import refuse, unary
 from synchronizer_server.service import probe
 from synchronizer_server.service.admin import AdminService
 from tests.support.messages import lines_mention, mentions
@@ -140,7 +141,7 @@ async def test_routes_to_shards_are_checked_without_the_right_to_the_status(tmp_
     async def denied(*_):
         raise DilocoError(Reason.PERMISSION_DENIED, "not for learners")
 
-    monkeypatch.setattr(AdminService, "_get_status", denied)
+    monkeypatch.setattr(AdminService, "GetStatus", unary(denied))
     async with running(tmp_path, 2) as replica:
         await replica.stop_shard(0)
         found = await of_shards(replica.address, "--role", "shard")
@@ -151,15 +152,15 @@ async def test_routes_to_shards_are_checked_without_the_right_to_the_status(tmp_
 
 
 async def test_the_shards_of_a_standby_are_checked_too(tmp_path, monkeypatch):
-    get_run = AdminService._get_run
+    get_run = AdminService.GetRun
     async with running(tmp_path / "a", 2) as leader, running(tmp_path / "b", 2) as standby:
 
-        async def leads_or_follows(service, request):
+        async def leads_or_follows(service, request, context):
             if service._engine is standby.engine:
-                raise DilocoError(Reason.NOT_LEADING, "follows")
-            return await get_run(service, request)
+                await refuse(context, DilocoError(Reason.NOT_LEADING, "follows"))
+            return await get_run(service, request, context)
 
-        monkeypatch.setattr(AdminService, "_get_run", leads_or_follows)
+        monkeypatch.setattr(AdminService, "GetRun", leads_or_follows)
         await standby.stop_shard(1)
         await until(lambda: not standby.engine.deps.shards.views[1].is_connected)
         found = await of_shards(f"{standby.address},{leader.address}", "--role", "synchronizer")
@@ -292,7 +293,7 @@ async def test_standbys_alone_are_not_enough(monkeypatch):
     async def follows(*_):
         raise DilocoError(Reason.NOT_LEADING, "follows")
 
-    monkeypatch.setattr(AdminService, "_get_run", follows)
+    monkeypatch.setattr(AdminService, "GetRun", unary(follows))
     async with serving() as fleet:
         assert (await doctor(fleet.address, code=75))["address"]["reason"] == "NOT_LEADING"
 
