@@ -118,41 +118,24 @@ def decode(datagram: bytes) -> Iterator[int | Answer]:
     """Decodes a datagram from the kernel, skipping unknown message types.
 
     A packet that waits for a verdict is yielded as its number, which increases modulo 2**32.
-
-    Raises:
-        ValueError: the datagram is not valid netlink.
     """
-    for kind, sequence, body in _messages(datagram):
+    while datagram:
+        size, kind, _, sequence, _ = _MESSAGE.unpack_from(datagram)
+        body = datagram[_MESSAGE.size : size]
         if kind == _ERROR:
-            if len(body) < _CODE.size:
-                raise ValueError("an answer without a code")
             yield Answer(sequence=sequence, code=-_CODE.unpack_from(body)[0])
         elif kind == _SUBSYSTEM | _PACKET:
             yield _packet_number(body)
-
-
-def _messages(datagram: bytes) -> Iterator[tuple[int, int, bytes]]:
-    offset = 0
-    while offset < len(datagram):
-        if offset + _MESSAGE.size > len(datagram):
-            raise ValueError("a message that ends within its header")
-        size, kind, _, sequence, _ = _MESSAGE.unpack_from(datagram, offset)
-        if not _MESSAGE.size <= size <= len(datagram) - offset:
-            raise ValueError(f"a message of {size} bytes in {len(datagram) - offset}")
-        yield kind, sequence, datagram[offset + _MESSAGE.size : offset + size]
-        offset += size + -size % 4
+        datagram = datagram[size + -size % 4 :]
 
 
 def _packet_number(body: bytes) -> int:
     offset = _FAMILY.size
-    while offset + _ATTRIBUTE.size <= len(body):
+    while True:
         size, kind = _ATTRIBUTE.unpack_from(body, offset)
-        if not _ATTRIBUTE.size <= size <= len(body) - offset:
-            raise ValueError(f"an attribute of {size} bytes in {len(body) - offset}")
-        if kind & _TYPE_MASK == _OF_PACKET and size >= _ATTRIBUTE.size + _U32.size:
+        if kind & _TYPE_MASK == _OF_PACKET:
             return int(_U32.unpack_from(body, offset + _ATTRIBUTE.size)[0])
         offset += size + -size % 4
-    raise ValueError("a packet without a number")
 
 
 class PacketQueue:

@@ -18,7 +18,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import math
 import socket
 import struct
 import threading
@@ -31,8 +30,8 @@ from typing import Final, Self, TypeVar
 
 import psutil
 
-from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.rpc.channel import Address, parse_address
+from decoupled_diloco.rpc.reachability import is_set_within
 
 T = TypeVar("T")
 
@@ -103,23 +102,14 @@ class Direction:
         """
         loop = asyncio.get_running_loop()
         while self.held or (wait_s := arrived + self.delay_s - loop.time()) > 0.0:
-            await self._changes_within(None if self.held else wait_s)
+            await is_set_within(self.changed, None if self.held else wait_s)
         while num_bytes and self.bytes_per_s is not None:
             # Connections reserve consecutive time slots, and each waits for its slot.
             turn = max(self._free_at, loop.time())
             self._free_at = turn + num_bytes / self.bytes_per_s
-            if not await self._changes_within(self._free_at - loop.time()):
+            if not await is_set_within(self.changed, self._free_at - loop.time()):
                 break
         await self.until_open()
-
-    async def _changes_within(self, wait_s: float | None) -> bool:
-        """Waits up to ``wait_s``. Returns True if the settings changed meanwhile."""
-        try:
-            async with asyncio.timeout(wait_s):
-                await self.changed.wait()
-        except TimeoutError:
-            return False
-        return True
 
 
 class Pipe:
@@ -245,23 +235,11 @@ class ProxiedLink:
         self._broken = False
 
     def delay(self, seconds: float, way: Way | None = None) -> None:
-        """Delays every byte, including those in flight.
-
-        Raises:
-            UsageError: CONFIG_INVALID if the delay is negative or not finite.
-        """
-        if not 0.0 <= seconds < math.inf:
-            raise UsageError(Reason.CONFIG_INVALID, f"delay is {seconds}; seconds, at least 0")
+        """Delays every byte, including those in flight."""
         self._change(way, delay_s=seconds)
 
     def limit(self, bytes_per_s: float | None, way: Way | None = None) -> None:
-        """Limits the total rate of the link's connections; None removes the limit.
-
-        Raises:
-            UsageError: CONFIG_INVALID if the rate is not positive.
-        """
-        if bytes_per_s is not None and not 0.0 < bytes_per_s < math.inf:
-            raise UsageError(Reason.CONFIG_INVALID, f"rate is {bytes_per_s}; bytes/s, above 0")
+        """Limits the total rate of the link's connections; None removes the limit."""
         self._change(way, bytes_per_s=bytes_per_s)
 
     def reserve(self, pid: Callable[[], int | None]) -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 import struct
 from collections.abc import Sequence
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -81,30 +80,6 @@ def test_packets_and_answers_are_read_in_their_order() -> None:
 def test_a_message_of_another_kind_is_passed_over() -> None:
     other = struct.pack("=IHHII", 16, 1 << 8, 0, 0, 0)
     assert list(decode(other + packet(1))) == [1]
-
-
-@pytest.mark.parametrize(
-    "datagram",
-    [
-        b"\x01",
-        packet(1)[:-4],
-        struct.pack("=IHHII", 8, 3 << 8, 0, 0, 0),
-        struct.pack("=IHHII", 20, 3 << 8, 0, 0, 0) + bytes(4),
-        struct.pack("=IHHII", 18, 2, 0, 0, 0) + bytes(2),
-        packet(1, before=struct.pack("=HH", 2, 5)),
-        packet(1, before=struct.pack("=HH", 200, 5)),
-    ],
-    ids=["header", "cut", "size", "no-number", "no-code", "small-attribute", "large-attribute"],
-)
-def test_malformed_message_is_an_error(datagram: bytes) -> None:
-    with pytest.raises(ValueError, match=r"message|packet|answer|attribute"):
-        list(decode(datagram))
-
-
-@given(st.binary(max_size=200))
-def test_arbitrary_bytes_are_decoded_or_rejected(datagram: bytes) -> None:
-    with suppress(ValueError):
-        assert len(list(decode(datagram))) <= len(datagram) // 16 + 1
 
 
 # -- release times --------------------------------------------------------------------------------

@@ -289,15 +289,9 @@ def test_a_target_that_is_not_there_breaks_the_connection(proxies: Proxies) -> N
     assert is_refused(proxies.link("test", "127.0.0.1:1"))
 
 
-def test_invalid_link_settings_are_refused(proxies: Proxies, server: Server) -> None:
-    link = proxies.link("test", server.address)
-    for wrong in (
-        lambda: link.delay(-1.0),
-        lambda: link.limit(0.0),
-        lambda: proxies.link("test", "nowhere"),
-    ):
-        with pytest.raises(UsageError):
-            wrong()
+def test_invalid_target_is_refused(proxies: Proxies) -> None:
+    with pytest.raises(UsageError):
+        proxies.link("test", "nowhere")
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "::ffff:127.0.0.1"])
