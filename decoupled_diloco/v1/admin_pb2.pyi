@@ -239,6 +239,7 @@ class GetStatusResponse(_message.Message):
     TOTAL_TOKENS_FIELD_NUMBER: _builtins.int
     NUM_TOKENS_FIELD_NUMBER: _builtins.int
     SECONDS_LEFT_FIELD_NUMBER: _builtins.int
+    PASSES_FIELD_NUMBER: _builtins.int
     CURVES_FIELD_NUMBER: _builtins.int
     HEALTH_FIELD_NUMBER: _builtins.int
     IS_FINE_TUNING_FIELD_NUMBER: _builtins.int
@@ -270,7 +271,7 @@ class GetStatusResponse(_message.Message):
     """From a leader: tokens that all learners have trained. A branch counts its parent's too."""
     seconds_left: _builtins.float
     """Time until the end at the rate of the last few syncs. In a run without a length, until the
-    slowest trainer reaches its limit. Absent while that is unknown.
+    slowest trainer reaches its limit, or the scripts end their passes. Absent while that is unknown.
     """
     is_fine_tuning: _builtins.bool
     """True if rounds are not flattened, because the recipe auto has found the run to be a fine-tuning."""
@@ -327,6 +328,10 @@ class GetStatusResponse(_message.Message):
         """The sites that learners or relays have named in this term, by name."""
 
     @_builtins.property
+    def passes(self) -> Global___PassesStatus:
+        """From a leader: set if the run ends when its scripts have made their passes over the data."""
+
+    @_builtins.property
     def curves(self) -> Global___Curves:
         """From a leader: the run's curves, with at most 24 points each unless `lists_curves` is set.
         The training losses and the evaluations.
@@ -365,19 +370,46 @@ class GetStatusResponse(_message.Message):
         total_tokens: _builtins.int = ...,
         num_tokens: _builtins.int = ...,
         seconds_left: _builtins.float | None = ...,
+        passes: Global___PassesStatus | None = ...,
         curves: Global___Curves | None = ...,
         health: Global___RunHealth | None = ...,
         is_fine_tuning: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_seconds_left", b"_seconds_left", "claim", b"claim", "curves", b"curves", "data", b"data", "health", b"health", "pace", b"pace", "replication", b"replication", "seconds_left", b"seconds_left", "snapshot", b"snapshot", "totals", b"totals"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_seconds_left", b"_seconds_left", "claim", b"claim", "curves", b"curves", "data", b"data", "health", b"health", "pace", b"pace", "passes", b"passes", "replication", b"replication", "seconds_left", b"seconds_left", "snapshot", b"snapshot", "totals", b"totals"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_seconds_left", b"_seconds_left", "claim", b"claim", "curves", b"curves", "data", b"data", "global_step", b"global_step", "health", b"health", "is_fine_tuning", b"is_fine_tuning", "learners", b"learners", "newest_protocol_version", b"newest_protocol_version", "num_tokens", b"num_tokens", "pace", b"pace", "proof", b"proof", "quorum", b"quorum", "record_term", b"record_term", "replication", b"replication", "role", b"role", "rounds", b"rounds", "run_id", b"run_id", "seconds_left", b"seconds_left", "shards", b"shards", "sites", b"sites", "snapshot", b"snapshot", "state", b"state", "total_global_steps", b"total_global_steps", "total_tokens", b"total_tokens", "totals", b"totals", "uptime_seconds", b"uptime_seconds", "versions", b"versions", "waits", b"waits", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_seconds_left", b"_seconds_left", "claim", b"claim", "curves", b"curves", "data", b"data", "global_step", b"global_step", "health", b"health", "is_fine_tuning", b"is_fine_tuning", "learners", b"learners", "newest_protocol_version", b"newest_protocol_version", "num_tokens", b"num_tokens", "pace", b"pace", "passes", b"passes", "proof", b"proof", "quorum", b"quorum", "record_term", b"record_term", "replication", b"replication", "role", b"role", "rounds", b"rounds", "run_id", b"run_id", "seconds_left", b"seconds_left", "shards", b"shards", "sites", b"sites", "snapshot", b"snapshot", "state", b"state", "total_global_steps", b"total_global_steps", "total_tokens", b"total_tokens", "totals", b"totals", "uptime_seconds", b"uptime_seconds", "versions", b"versions", "waits", b"waits", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__seconds_left: _TypeAlias = _typing.Literal["seconds_left"]  # noqa: Y015
     _WhichOneofArgType__seconds_left: _TypeAlias = _typing.Literal["_seconds_left", b"_seconds_left"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType__seconds_left) -> _WhichOneofReturnType__seconds_left | None: ...
 
 Global___GetStatusResponse: _TypeAlias = GetStatusResponse  # noqa: Y015
+
+@_typing.final
+class PassesStatus(_message.Message):
+    """Progress through the passes that the scripts have asked for so far. A stream counts its batches."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NUM_SAMPLES_FIELD_NUMBER: _builtins.int
+    TOTAL_SAMPLES_FIELD_NUMBER: _builtins.int
+    num_samples: _builtins.int
+    """Leased samples that the fleet has trained."""
+    total_samples: _builtins.int
+    """Samples in those passes; 0 if that is unknown, as for a stream."""
+    def __init__(
+        self,
+        *,
+        num_samples: _builtins.int = ...,
+        total_samples: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["num_samples", b"num_samples", "total_samples", b"total_samples"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PassesStatus: _TypeAlias = PassesStatus  # noqa: Y015
 
 @_typing.final
 class RunHealth(_message.Message):
@@ -865,7 +897,7 @@ class SourceStatus(_message.Message):
     name: _builtins.str
     """Its name; empty for the unnamed source."""
     length: _builtins.int
-    """Samples per epoch; 0 for endless data."""
+    """Samples per epoch; 0 for endless data, and for a loader's stream, which counts batches."""
     num_merged: _builtins.int
     """Samples that are merged into the model or skipped, over all epochs. With fixed shards, those
     that the shards' positions have passed.

@@ -16,6 +16,7 @@ from decoupled_diloco.telemetry.records import SiteTotals
 from decoupled_diloco.telemetry.stepping import Interval, clip, length, stepping_intervals, union
 from decoupled_diloco.telemetry.waits import Waits, WaitTime
 from decoupled_diloco.values.curves import Curve
+from decoupled_diloco.values.data_sources import ENDLESS
 from decoupled_diloco.values.work import Work
 from diloco_fleet.report.data_ledger import DataLedger, add_named_sources, compute_ledger
 from diloco_fleet.report.lineage import (
@@ -202,7 +203,7 @@ def compute_source_figures(metrics: RunMetrics) -> tuple[SourceFigures, ...]:
             name=name,
             merged=merged,
             share=merged / max(total, 1),
-            epochs=merged / length if length else None,
+            epochs=merged / length if length not in (0, ENDLESS) else None,
             returned=returned,
         )
         for name, (length, merged, returned) in rows.items()

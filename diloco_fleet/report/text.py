@@ -18,6 +18,7 @@ from diloco_fleet.report.curves import PLOT, curve_figures, describe_ends
 from diloco_fleet.report.data_ledger import DataLedger, count_samples
 from diloco_fleet.report.figures import Report, SiteFigures
 from diloco_fleet.report.markdown import escaped, inline_code
+from diloco_fleet.report.source_names import is_stream, source_label
 from diloco_fleet.run_files import RunFiles
 
 _MAX_PROBLEMS_IN_TERMINAL: Final = 5
@@ -206,7 +207,13 @@ def _data(report: Report) -> list[tuple[str, str]]:
     if report.sources and (report.data is None or report.data.leased < merged):
         counted = "trained" if _has_fixed_shards(report) else "merged"
         return [("data", f"{merged:,} samples {counted}; sources: {len(report.sources):,}")]
-    return [] if report.data is None else [("data", _ledger(report.data))]
+    if (data := report.data) is None:
+        return []
+    if any(is_stream(x.name, has_length=x.epochs is not None) for x in report.sources):
+        # Its leases reach beyond its end, so open ones do not stand for data that is left.
+        faults = f"{data.twice:,} merged twice, {data.skipped:,} skipped"
+        return [("data", f"{data.merged:,} batches merged; {faults}")]
+    return [("data", _ledger(data))]
 
 
 def _has_fixed_shards(report: Report) -> bool:
@@ -323,7 +330,7 @@ def _work(report: Report) -> str:
 def _sources(report: Report) -> str:
     rows = [
         (
-            escaped(x.name or "(unnamed)"),
+            escaped(source_label(x.name, has_length=x.epochs is not None)),
             _share(x.share),
             _number(x.epochs),
             f"{x.merged:,}",

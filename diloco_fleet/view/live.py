@@ -15,6 +15,7 @@ from decoupled_diloco.config.fields import with_unit
 from decoupled_diloco.config.spellings import TOKENS
 from decoupled_diloco.v1 import admin_pb2
 from diloco_fleet.admin.status import LEADING, Seen, duration, find_leader, wait_text
+from diloco_fleet.report.source_names import is_stream, source_label
 from diloco_fleet.run_files import FleetFile
 from diloco_fleet.view.curve_lines import split_curves
 from diloco_fleet.view.learner_table import LearnerTable, literal, natural, size
@@ -223,13 +224,9 @@ def process_table(processes: Mapping[str, tuple[str, int]]) -> Table:
 
 
 def _progress(status: admin_pb2.GetStatusResponse, remaining: str) -> RenderableType:
-    total = status.total_global_steps
-    counts = f"global step {status.global_step}" + (f" / {total}" if total else "")
-    done = status.global_step
-    if tokens := tokens_text(status):
-        counts += f"   {tokens}"
-        done = status.num_tokens
-        total = status.total_tokens
+    steps = f" / {status.total_global_steps}" if status.total_global_steps else ""
+    done, total, text = measure_progress(status)
+    counts = f"global step {status.global_step}{steps}   {text}".rstrip()
     if not total:
         return Text(f"{counts}   {remaining}".rstrip())
     row = Table.grid(padding=(0, 1))
@@ -242,13 +239,20 @@ def _progress(status: admin_pb2.GetStatusResponse, remaining: str) -> Renderable
     return row
 
 
-def tokens_text(status: admin_pb2.GetStatusResponse) -> str:
-    """Returns the progress of a run with ``total_tokens``, which only its leader knows."""
-    if not status.total_tokens or status.role != LEADING:
-        return ""
-    return (
-        f"tokens {with_unit(status.num_tokens, TOKENS)} / {with_unit(status.total_tokens, TOKENS)}"
-    )
+def measure_progress(status: admin_pb2.GetStatusResponse) -> tuple[int, int, str]:
+    """Returns how much is done, the run's length or 0, and both as text unless they are steps."""
+    if status.total_tokens and status.role == LEADING:  # Only the leader counts tokens.
+        done, total = status.num_tokens, status.total_tokens
+        return done, total, f"tokens {with_unit(done, TOKENS)} / {with_unit(total, TOKENS)}"
+    done, total = status.passes.num_samples, status.passes.total_samples
+    if done or total:
+        return done, total, f"{_data_unit(status.data)} {done:,}{f' / {total:,}' if total else ''}"
+    return status.global_step, status.total_global_steps, ""
+
+
+def _data_unit(data: admin_pb2.DataStatus) -> str:
+    has_stream = any(is_stream(x.name, has_length=x.length > 0) for x in data.sources)
+    return "batches" if has_stream else "samples"
 
 
 def _round_lines(status: admin_pb2.GetStatusResponse) -> list[str]:
@@ -327,7 +331,7 @@ def data_lines(status: admin_pb2.GetStatusResponse) -> list[str]:
     data = status.data
     settled = f"{data.num_merged:,} merged or skipped, {data.num_returned:,} given back"
     if data.mode == "leases" and data.sources:  # Each source has its own epochs.
-        lines.append(f"data: {data.num_leased:,} samples on lease, {settled}")
+        lines.append(f"data: {data.num_leased:,} {_data_unit(data)} on lease, {settled}")
     elif data.mode == "leases":
         lines.append(
             f"data: epoch {data.epoch}, {data.num_free:,} samples free, {data.num_leased:,} on "
@@ -335,14 +339,18 @@ def data_lines(status: admin_pb2.GetStatusResponse) -> list[str]:
         )
     if data.sources:
         largest = sorted(data.sources, key=lambda x: -x.share)
-        texts = [f"{x.name or '(unnamed)'} {x.share:.1%} ({x.epochs:.2f} epochs)" for x in largest]
-        lines.append(f"sources: {_join_first(texts)}")
+        lines.append(f"sources: {_join_first([*map(_source_text, largest)])}")
     num_fragments = max(len(status.versions), 1)
     known = [x for x in status.learners if x.tokens_processed]
     if known:
         texts = [_learner_text(x, num_fragments) for x in known]
         lines.append(f"tokens trained / merged: {_join_first(texts)}")
     return lines
+
+
+def _source_text(source: admin_pb2.SourceStatus) -> str:
+    epochs = f" ({source.epochs:.2f} epochs)" if source.length else ""
+    return f"{source_label(source.name, has_length=source.length > 0)} {source.share:.1%}{epochs}"
 
 
 def _join_first(texts: list[str]) -> str:

@@ -13,7 +13,7 @@ from decoupled_diloco.text import printable
 from diloco_fleet.admin.status import duration, loss_text, wait_text
 from diloco_fleet.view.curve_lines import rank_evaluations
 from diloco_fleet.view.learner_table import HAS_LEFT
-from diloco_fleet.view.live import Scene, leadership_lines, render, shown_phase, tokens_text
+from diloco_fleet.view.live import Scene, leadership_lines, measure_progress, render, shown_phase
 
 TABLE_INTERVAL_S: Final = 0.5
 LINE_INTERVAL_S: Final = 10.0
@@ -113,7 +113,7 @@ def progress_line(scene: Scene) -> str:
     have_left = status.learners and all(x.state in HAS_LEFT for x in status.learners)
     parts = [
         f"global step {status.global_step}{total}",
-        tokens_text(status),
+        measure_progress(status)[2],
         scene.time_left,
         "all learners have left" if have_left else f"live {len(live)}/{len(status.learners)}",
         f"warnings {num_warnings}" if num_warnings else "",

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
 from statistics import median_low
 
 from decoupled_diloco.protocol import ours
 from decoupled_diloco.rpc.wire import held_to, incarnation_to
 from decoupled_diloco.v1 import admin_pb2 as pb
 from decoupled_diloco.values.counts import MAX_COUNT
+from decoupled_diloco.values.data_sources import ENDLESS
 from synchronizer_server.core.data.records import DataTotals
 from synchronizer_server.core.pacing import Pace
 from synchronizer_server.core.roster import Learner
@@ -49,6 +51,7 @@ def status_message(
         total_tokens=state.settings.total_tokens,
         num_tokens=state.num_tokens,
         seconds_left=_seconds_left(engine, now),
+        passes=_passes(engine) if state.settings.epochs else None,
         quorum=state.quorum,
         is_fine_tuning=spares_flattening(state),
         waits=_waits(engine, waits, now),
@@ -88,7 +91,24 @@ def _seconds_left(engine: Engine, now: float) -> float | None:
     state = engine.core.state
     if state.settings.has_end:
         return state.length.seconds_left(state.num_tokens, now)
-    return engine.health.seconds_to_limits()
+    estimates = engine.health.seconds_to_limits(), _seconds_of_passes(engine)
+    return min((x for x in estimates if x is not None), default=None)
+
+
+def _passes(engine: Engine) -> pb.PassesStatus:
+    num_samples, total_samples = engine.meetings.count_samples()
+    return pb.PassesStatus(num_samples=num_samples, total_samples=total_samples)
+
+
+def _seconds_of_passes(engine: Engine) -> float | None:
+    """Returns the time that the remaining samples take at the live learners' rate of tokens."""
+    state = engine.core.state
+    done, total = engine.meetings.count_samples()
+    rate = sum(x.tokens_per_second for x in state.roster.live())
+    # A branch's samples include its parent's, unless its data is new.
+    has_new_data = engine.fine_tuning.has_own_schedule
+    num_tokens = state.account.num_trained if has_new_data else state.num_tokens
+    return (total - done) * num_tokens / done / rate if rate and 0 < done < total else None
 
 
 def _pace(pace: Pace) -> pb.PaceStatus:
@@ -164,7 +184,10 @@ def state_name(engine: Engine) -> str:
 def data_status(engine: Engine) -> pb.DataStatus:
     """Returns the progress through the training data."""
     state = engine.core.state
-    by_source = count_by_source(state, engine.positions.current())
+    by_source = {
+        name: replace(totals, length=0) if totals.length == ENDLESS else totals
+        for name, totals in count_by_source(state, engine.positions.current()).items()
+    }
     if state.data is None:
         return pb.DataStatus(mode=state.settings.data_mode, sources=_sources(by_source))
     totals = list(by_source.values()) or [state.data.totals]

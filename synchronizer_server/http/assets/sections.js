@@ -6,7 +6,7 @@ import { learnersTone, live, showHealth } from "./health.js";
 import { showLearners } from "./learners.js";
 import { showShards } from "./shards.js";
 import { showSites } from "./sites.js";
-import { showSources } from "./sources.js";
+import { isStream, showSources } from "./sources.js";
 import {
   count, cut, dash, duration, names, percent, plural, size, step, tally,
 } from "./format.js";
@@ -67,12 +67,11 @@ function leaderText(seen, status) {
 }
 
 function showProgress(seen, status) {
-  // A standby does not count tokens.
-  const [done, total] = status.total_tokens && status.role === "leading"
-    ? [status.num_tokens, status.total_tokens]
-    : [status.global_step, status.total_global_steps];
+  const [done, total, text] = progressOf(status);
+  const share = total ? `, ${percent(Math.min(done / total, 1))}` : "";
+  const left = status.state === "running" && status.seconds_left;
   setText(byId("step"), count(status.global_step));
-  setText(byId("of"), status.total_tokens ? tokensText(status) : stepsText(status));
+  setText(byId("of"), `${text}${share}${left ? `, about ${duration(left)} to go` : ""}`);
   const bar = byId("progress");
   bar.hidden = !total;
   bar.max = total || 1;
@@ -82,24 +81,23 @@ function showProgress(seen, status) {
   setText(byId("figures-note"), reasons ? `pushes left out: ${reasons}` : "");
 }
 
-function tokensText(status) {
-  const { num_tokens: done, total_tokens: total, seconds_left: left } = status;
-  if (status.role !== "leading") return `global steps, until ${count(total)} tokens`;
-  const share = percent(Math.min(done / total, 1));
-  const text = `global steps, ${count(done)} of ${count(total)} tokens, ${share}`;
-  return status.state === "running" && left ? `${text}, about ${duration(left)} to go` : text;
-}
-
-function stepsText(status) {
-  const total = status.total_global_steps;
-  if (!total && status.state === "running" && status.seconds_left) {
-    return `global steps, about ${duration(status.seconds_left)} to the trainers' limit`;
+// Returns how much is done, the run's length if it is known, and the words after the global step.
+function progressOf(status) {
+  const { global_step: step, total_global_steps: last, passes } = status;
+  const counted = (done, total, unit) =>
+    [done, total, `global steps, ${count(done)}${total ? ` of ${count(total)}` : ""} ${unit}`];
+  if (status.total_tokens) {
+    // A standby does not count tokens.
+    if (status.role === "leading") return counted(status.num_tokens, status.total_tokens, "tokens");
+    return [0, 0, `global steps, until ${count(status.total_tokens)} tokens`];
   }
-  if (!total) return "global steps, no limit";
-  const done = percent(Math.min(status.global_step / total, 1));
-  const text = `of ${count(total)} global steps, ${done}`;
-  const left = status.seconds_left;
-  return status.state === "running" && left ? `${text}, about ${duration(left)} to go` : text;
+  if (last) return [step, last, `of ${count(last)} global steps`];
+  if (passes?.num_samples || passes?.total_samples) {
+    const unit = status.data.sources.some(isStream) ? "batches" : "samples";
+    return counted(passes.num_samples, passes.total_samples, unit);
+  }
+  const isOpen = status.role === "leading" && !passes && !status.seconds_left;
+  return [0, 0, isOpen ? "global steps, no limit" : "global steps"];
 }
 
 function paceFigures(seen, status) {

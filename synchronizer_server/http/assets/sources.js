@@ -5,7 +5,16 @@ import { count, percent } from "./format.js";
 
 const MOST_SOURCES = 30;
 
-const nameOf = (source) => source.name || "(unnamed)";
+const BY_CONTENTS = "contents:";
+
+export const isStream = (source) => source.name.startsWith(BY_CONTENTS) && !source.length;
+
+// A script's own loader has no name but the digest of its samples.
+function nameOf(source) {
+  if (!source.name.startsWith(BY_CONTENTS)) return source.name || "(unnamed)";
+  const digest = source.name.slice(BY_CONTENTS.length, BY_CONTENTS.length + 8);
+  return isStream(source) ? `stream ${digest} (batches)` : `dataset ${digest}`;
+}
 
 const columnsFor = (counted) => [
   { name: "source", text: nameOf },
@@ -17,7 +26,7 @@ const columnsFor = (counted) => [
   },
   { name: "epochs", number: true, text: (source) => (source.length ? source.epochs.toFixed(2) : "-") },
   { name: counted, number: true, text: (source) => count(source.num_merged) },
-  { name: "length", number: true, text: (source) => (source.length ? count(source.length) : "endless") },
+  { name: "length", number: true, text: (source) => (source.length ? count(source.length) : isStream(source) ? "-" : "endless") },
 ];
 
 // A small source is the first to be repeated, and the last to get a row.

@@ -2,6 +2,9 @@
 
 import json
 
+import pytest
+
+from decoupled_diloco.values.data_sources import ENDLESS
 from diloco_fleet.report.figures import WorkShares
 from diloco_fleet.report.records import last_round
 from diloco_fleet.report.text import markdown
@@ -42,3 +45,15 @@ def test_report_gives_each_sources_share_and_epochs():
         ("code", 0.25, 2.5),
     ]
     assert "| web | 75.0% | 0.5" in markdown(report)
+
+
+@pytest.mark.parametrize(
+    ("length", "row"),
+    [
+        (400, "| dataset e3f1b052 | 100.0% | 1 |"),
+        (ENDLESS, "| stream e3f1b052 (batches) | 100.0% | - |"),
+    ],
+)
+def test_report_labels_a_loaders_data_and_gives_a_stream_no_epochs(length, row):
+    sources = {"contents:e3f1b05255c4711a": [length, 400, 0]}
+    assert row in markdown(report_from(synchronizer=[account(1) | {"sources": sources}]))

@@ -239,6 +239,24 @@ def test_the_progress_of_a_large_run_fits_on_one_line() -> None:
     assert row.endswith("8% about 1:35 to go")
 
 
+@pytest.mark.parametrize(
+    ("length", "progress", "source"),
+    [
+        (6400, "samples 1,600 / 6,400", "sources: dataset e3f1b052 100.0% (0.25 epochs)"),
+        (0, "batches 1,600", "sources: stream e3f1b052 (batches) 100.0%\n"),
+    ],
+)
+def test_a_run_of_passes_shows_its_progress_through_the_data(length, progress, source) -> None:
+    passes = admin_pb2.PassesStatus(num_samples=1600, total_samples=length)
+    running = admin_pb2.GetStatusResponse(state="running", global_step=7, passes=passes)
+    running.data.sources.add(name="contents:e3f1b05255c4711a", length=length, share=1, epochs=0.25)
+    assert progress_line(scene(status=running)).startswith(f"global step 7 | {progress} | ")
+    text = drawn(scene(status=running))
+    assert f"global step 7   {progress}" in text
+    assert ("25%" in text) == bool(length)
+    assert source in text
+
+
 def test_a_fleet_without_learners_is_starting() -> None:
     empty = admin_pb2.GetStatusResponse(state="starting")
     empty.waits.add(subject="seed", reason="learners", detail="waiting for a learner", seconds=6)
