@@ -23,9 +23,7 @@ from decoupled_diloco.settings import RunSettings
 _PACKAGE: Final = Path(__file__).parents[1]
 _FILES: Final = ("run.toml", "Dockerfile", ".dockerignore", "compose.env", "values.yaml")
 _COMPOSE_FILE: Final = "compose/compose.yaml"
-_ALL_WRITTEN: Final = Template(
-    "Each learner runs `$command`, and the run ends after $total_tokens tokens."
-)
+_ALL_WRITTEN: Final = Template("Each learner runs `$command`, and the run ends after $length.")
 _SOME_KEPT: Final = Template(
     "The files that were kept may state another command or budget. To replace one, delete it and "
     "repeat this command."
@@ -42,9 +40,7 @@ The last two need the base image: make -C $quoted_clone images""")
 @click.argument("arguments", nargs=-1, metavar="[-- ARGUMENTS...]")
 @click.option(
     "--total-tokens",
-    default="100M",
-    show_default=True,
-    help="tokens that all learners train together, such as 20B",
+    help="tokens that all learners train together, such as 20B [default: the script's passes]",
 )
 @click.option(
     "--nproc-per-node",
@@ -61,7 +57,7 @@ The last two need the base image: make -C $quoted_clone images""")
 def command(
     script: Path,
     arguments: tuple[str, ...],
-    total_tokens: str,
+    total_tokens: str | None,
     nproc_per_node: int | None,
     clone: Path | None,
 ) -> None:
@@ -69,15 +65,15 @@ def command(
 
     Writes run.toml, Dockerfile, .dockerignore, compose.env and values.yaml into the working
     directory, and keeps those that exist. ARGUMENTS are passed to SCRIPT.
-
-    The files keep the default recipe. They turn on leased data and a token budget. The
-    script must take its data from the learner, as with FleetBatchSampler.
     """
     clone = _short_path(_checked(clone or _installed_from()))
     words = (_in_project(script), *arguments)
+    budget = "" if total_tokens is None else _budget(total_tokens)
     fields = {
         "name": re.sub(r"[^a-z0-9]+", "-", Path.cwd().name.lower()).strip("-") or "train",
-        "total_tokens": _budget(total_tokens),
+        "total_tokens": budget or "20B",
+        "hash_if_no_budget": "" if budget else "# ",
+        "length": f"{budget} tokens" if budget else "the script's passes over its data",
         "clone": str(clone),
         "quoted_clone": shlex.quote(str(clone)),
         "chart": shlex.quote(f"{clone}/k8s/chart"),

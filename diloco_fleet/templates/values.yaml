@@ -10,8 +10,7 @@ learners: 2
 caretaker: {enabled: true}
 
 run:
-  total_tokens: "$total_tokens"
-  data_mode: leases
+  ${hash_if_no_budget}total_tokens: "$total_tokens"
   # The first round waits for so many learners. Keep this value when you add more.
   num_learners: 2
 

@@ -43,13 +43,17 @@ def compose_settings() -> dict[str, str]:
     return dict(re.findall(r"(?m)^(\w+)=(.*)", Path("compose.env").read_text()))
 
 
-def test_all_files_state_the_same_recommended_run():
-    assert diloco("init", "train.py").exit_code == 0
+@pytest.mark.parametrize(
+    ("flags", "length"), [((), (0, 1)), (("--total-tokens=100M",), (10**8, 0))]
+)
+def test_all_files_state_the_same_recommended_run(flags, length):
+    assert diloco("init", "train.py", *flags).exit_code == 0
     assert written() == FILES
     resolved = resolve({}, {}, Path("run.toml"), default_run_id="run")
     run, fleet = resolved.run.value, resolved.fleet.value
     assert (run.recipe, run.outer_optimizer, run.data_mode) == ("auto", "isoloco-dense", "leases")
-    assert (run.total_tokens, run.total_global_steps, run.snapshot_every) == (10**8, 0, -1)
+    assert (run.total_tokens, run.epochs) == length
+    assert (run.total_global_steps, run.snapshot_every) == (0, -1)
     assert fleet.command == ("python", "train.py")
 
     stated = tomllib.loads(Path("run.toml").read_text())["run"]
@@ -60,7 +64,7 @@ def test_all_files_state_the_same_recommended_run():
     assert "DILOCO_RECIPE" not in compose_settings()
     del stated["num_learners"]  # Compose starts three.
     variables = {f"DILOCO_{name.upper()}": str(value) for name, value in stated.items()}
-    assert variables.items() <= compose_settings().items()
+    assert variables == {k: x for k, x in compose_settings().items() if k.startswith("DILOCO_")}
     assert compose_settings()["LEARNER_IMAGE"] == values["image"] == "my-project:dev"
 
 
@@ -74,7 +78,7 @@ def test_a_users_file_is_kept(name):
 
 
 def test_a_second_call_does_not_claim_a_budget_that_it_has_not_written():
-    assert "ends after 100M tokens" in diloco("init", "train.py").stdout
+    assert "ends after 100M tokens" in diloco("init", "train.py", "--total-tokens=100M").stdout
     text = diloco("init", "train.py", "--total-tokens", "5M").stdout
     assert "ends after" not in text
     assert "delete it and repeat this command" in text

@@ -106,9 +106,10 @@ def test_the_plan_still_writes_values_for_sites_with_unequal_nodes(diloco) -> No
 
 def test_the_plan_reads_the_run_file_of_a_new_project(diloco) -> None:
     Path("train.py").touch()
-    diloco("init train.py")
+    diloco("init train.py --total-tokens 20B")
     text = diloco(f"{SMALL} -M 2 -K 1 --config run.toml")
-    assert "--data-mode leases" in text
+    assert "20B tokens take" in text
+    assert "--data-mode" not in text
 
 
 def test_reliable_chips_are_not_split_into_learners(diloco, tmp_path) -> None:
