@@ -175,17 +175,15 @@ services:
       - prepare
       - --run-dir=/var/lib/diloco/run
       - --key-file=/var/lib/diloco/key/synchronizer.key
-    # A script takes fixed data shards unless it is written for leases.
-    command: ${LEARNER_COMMAND:+--data-mode=${DILOCO_DATA_MODE:-shards}}
     environment:
       DILOCO_COMMAND: ${LEARNER_COMMAND:-}
       DILOCO_DATA: ${DATA_DIR:+/data}
-      DILOCO_DATA_MODE: leases
       DILOCO_NUM_LEARNERS: ${DILOCO_NUM_LEARNERS:-3}
       # A variable without a value comes from the shell or .env, or stays unset.
       DILOCO_TOTAL_TOKENS:
       DILOCO_TOTAL_GLOBAL_STEPS:
       DILOCO_EPOCHS:
+      DILOCO_DATA_MODE:
       DILOCO_DATA_LENGTH:
       DILOCO_QUORUM:
       DILOCO_RECIPE:

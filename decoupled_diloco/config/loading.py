@@ -118,8 +118,7 @@ def load_settings(
         environ: the environment, usually ``os.environ``.
         file: TOML file, or None.
         section: table of the file that holds these settings; None for its top level.
-        others: the other sections of the same file with their dataclasses. Their keys are checked
-            too.
+        others: the file's other sections with their dataclasses, whose keys are checked too.
         prefix: prefix of the environment variables.
         defaults: values by name that replace the defaults of ``cls``.
 
@@ -135,9 +134,8 @@ def load_settings(
     origins: dict[str, Origin] = {}
     for setting in settings_of(cls):
         name = setting.name
-        variable = prefix + setting.name.upper()
-        flag = flags.get(name)
-        if flag is not None and flag != ():
+        variable = prefix + name.upper()
+        if (flag := flags.get(name)) is not None and flag != ():
             origins[name] = "flag"
             values[name] = parse_value(setting, flag, f"flag {setting.flag}")
         elif variable in environ:

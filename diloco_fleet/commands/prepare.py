@@ -13,7 +13,7 @@ from decoupled_diloco.settings import RunSettings
 from diloco_fleet.local.command_argument import TakesFiles
 from diloco_fleet.local.corpus_options import corpus_options
 from diloco_fleet.local.prepare import with_corpus, with_known_hash, write_run
-from diloco_fleet.local.settings import resolve
+from diloco_fleet.local.settings import OF_STORES, resolve
 from diloco_fleet.local.standby import write_key
 from diloco_fleet.report.completion import describe_completion, is_complete
 from diloco_fleet.run_files import RunFiles, hold_run
@@ -63,7 +63,7 @@ def command(
     files = RunFiles(run_dir.resolve())
     kept = files.config if files.config.is_file() else None
     resolved = resolve(flags, os.environ, config, default_run_id=files.root.name, stored=kept)
-    resolved = resolved.without_recipe()
+    resolved = resolved.leave_open(*OF_STORES)
     with storage_errors(files.root, "creating"):
         files.root.mkdir(parents=True, exist_ok=True)
     run = resolved.run.value

@@ -285,6 +285,7 @@ def _begin(
         if snapshot is not None:
             begun = begun_at(parent or resolved.fleet.value.snapshots, snapshot)
             resolved = load(begun=recipe_of_branch(begun) if parent else begun)
+            resolved = resolved.leave_open("data_mode")  # The snapshot's record shows it.
     with new_run(run_dir or RUNS_FOLDER / resolved.run.value.run_id) as files:
         yield files, resolved
 

@@ -59,6 +59,9 @@ from synchronizer_server.settings import ServerSettings
 COMMAND_ONLY: Final = ("integration", "gpus_per_learner", "directory", "evaluate_command")
 """Settings of the fleet that describe a user's command."""
 
+OF_STORES: Final = (*OF_RECIPES, "data_mode")
+"""Run settings whose default must not replace the value with which a store's run has begun."""
+
 _HOUR_S: Final = 3600.0
 _EXIT_S: Final = 5.0
 """Time for a learner and its launcher to exit once the learner's stop timeout is over."""
@@ -313,12 +316,11 @@ class Resolved:
         It leaves out the defaults that would replace a value on which the stored state depends.
         """
         stored_first = {"strategy", "outer_tile"} - given_in(self.run)
-        return self.run.to_toml(without=self.without_recipe().left_open | stored_first)
+        return self.run.to_toml(without=self.leave_open(*OF_STORES).left_open | stored_first)
 
-    def without_recipe(self) -> Resolved:
-        """Leaves the recipe to a synchronizer whose store may hold a run that is unknown here."""
-        left_open = frozenset(OF_RECIPES) - given_in(self.run)
-        return replace(self, left_open=left_open)
+    def leave_open(self, *names: str) -> Resolved:
+        """Leaves run settings that are not given to a synchronizer, whose store may have them."""
+        return replace(self, left_open=self.left_open | (frozenset(names) - given_in(self.run)))
 
     def with_values(self, section: str, origin: Origin | None = None, **values: object) -> Resolved:
         """Replaces settings of a section, and their origin if one is given."""
@@ -518,14 +520,14 @@ def _check_together(fleet: Loaded[FleetSettings], run: RunSettings) -> None:
 
 
 def begun_in(files: RunFiles) -> dict[str, Any]:
-    """Returns the recipe in a run's stores with its values; empty before the first record."""
+    """Returns the values of `OF_STORES` in a run's stores; empty before the first record."""
     # Imported late, because only an existing run needs the store.
     from synchronizer_server.store.stored_settings import stored_settings
 
     for store in (files.store_of(0), files.store_of(1)):
         with contextlib.suppress(DilocoError):  # Damage is left to the synchronizer.
             if stored := stored_settings(store):
-                return {x: stored[x] for x in OF_RECIPES if x in stored}
+                return {x: stored[x] for x in OF_STORES if x in stored}
     return {}
 
 
@@ -682,7 +684,7 @@ def _load_trainer(
             Reason.CONFIG_CONFLICT,
             f"num_shards is {trainer.value.num_shards} but {run.num_learners} learners are "
             "planned, and each has a data shard of its own; leave num_shards out of a new run, "
-            "and resume a run with its own num_learners. Only a run with --data-mode leases can "
+            "and resume a run with its own num_learners. A run with fixed data shards cannot "
             "change that number. The synchronizer's shards are set with --shards",
         )
     return trainer, tuple(notes)

@@ -204,8 +204,7 @@ def survey(
     Raises:
         UsageError: CONFIG_INVALID or CONFIG_CONFLICT if the settings cannot be simulated.
     """
-    # Neither leases nor snapshots can be simulated, and neither changes which option is best.
-    run = replace(run, data_mode="shards", snapshot_every=0)
+    run = replace(run, snapshot_every=0)  # They do not change which option is best.
     check_run(replace(run, total_tokens=0, sync_interval=max([run.sync_interval, *intervals])))
     hosts = hosts or Hosts()
     limits = _Limits(model, hosts, hub or Hub(), num_sites)

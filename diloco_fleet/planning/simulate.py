@@ -103,6 +103,7 @@ def simulate(
     """
     began = time.process_time()
     check_run(run)
+    run = replace(run, data_mode="shards")  # Simulated learners read no data.
     check_size(model, run.num_learners, is_taped=tape is not None)
     timelines = make_timelines(model, run.num_learners)
     why_exact = "" if tape is None else "a tape is recorded"
@@ -202,10 +203,9 @@ def _fragment_traffic(
 
 def check_run(run: RunSettings) -> None:
     """Raises `UsageError` for run settings that the simulator does not support."""
-    if run.data_mode != "shards" or run.snapshot_every > 0:
+    if run.snapshot_every > 0:
         raise UsageError(
-            Reason.CONFIG_CONFLICT,
-            "data leases and snapshots are not simulated at scale; unset data_mode, snapshot_every",
+            Reason.CONFIG_CONFLICT, "snapshots are not simulated at scale; unset snapshot_every"
         )
     if run.total_tokens:
         raise UsageError(

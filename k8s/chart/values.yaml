@@ -16,10 +16,10 @@ datacenter: local
 # With roles `hub` and `datacenter`: the number of learners of every datacenter, by name.
 datacenters: {}
 
-# Section [run] of docs/configuration.md. num_learners defaults to all learners, and data_mode to
-# shards with a command and to leases without. The length is total_tokens, such as 20B,
-# total_global_steps (0 trains until you stop the run) or epochs. By default a command makes one pass
-# over its data, and the shipped trainer takes 800 global steps.
+# Section [run] of docs/configuration.md. num_learners defaults to all learners. The length is
+# total_tokens, such as 20B, total_global_steps (0 trains until you stop the run) or epochs. By default
+# a command makes one pass over its data, and the shipped trainer takes 800 global steps. An upgrade
+# keeps the run's length and data_mode unless you name them.
 run: {}
 # For the shipped trainer: section [trainer], and data, text_field and max_bad_fraction.
 trainer: {}
@@ -31,7 +31,7 @@ learner:
   pods: 1
   processes: 0
   # An island trains on with so many of its pods, and grows again when the others return. 0 means all.
-  # It needs run.data_mode leases, and Kubernetes 1.31.
+  # It needs leased data, and Kubernetes 1.31.
   minPods: 0
   # A node label, such as topology.kubernetes.io/zone. The pods of one learner then run only on nodes
   # that have the same value for it.

@@ -93,7 +93,7 @@ class ElasticNode:
                 Reason.CONFIG_CONFLICT,
                 f"min_nodes needs a run that leases its data, but run {run.run_id} has fixed data "
                 "shards, of which an island would repeat and skip samples when its size changes; "
-                "start the run with --data-mode leases, or leave min_nodes out",
+                "begin a run without --data-mode shards, or leave min_nodes out",
             )
         if settings.checkpoints is None:
             logger.warning(

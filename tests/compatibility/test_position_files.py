@@ -34,7 +34,8 @@ def test_a_checkpoint_continues_and_so_does_the_one_after_it(tmp_path, caplog, n
 async def test_a_store_continues_what_a_learner_of_either_release_reported(tmp_path, name):
     data = (FILES / name / "positions.json").read_bytes()
     assert Positions.decode(data).encode() == data
-    async with serving(settings=make_settings(num_learners=1, startup_wait_s=0.0)) as fleet:
+    run = make_settings(num_learners=1, startup_wait_s=0.0, data_mode="shards")
+    async with serving(settings=run) as fleet:
         fleet.store.keep_positions(Positions.decode(data))
         fleet.engine.positions.load(0)
         assert_completes_the_epoch(name, await asyncio.to_thread(train, tmp_path, 7, fleet.address))

@@ -16,6 +16,7 @@ from tests.compatibility.versions import (
 )
 from tests.support.fleet.command_line import output_of
 from tests.support.fleet.view import read_lines
+from tests.support.synchronizer.recipe_choices import choose, listing
 
 BRANCHING = releases_from("0.4.0", NEWEST_WITH_RUN)
 
@@ -53,3 +54,5 @@ def test_new_branch_begins_with_the_model_of_a_released_snapshot(release, readin
     own = ("--store", "store", "--snapshots", "snapshots", "--run-id", "branch")
     TODAY.run("synchronizer_server.cli", "restore", *own, "--branch-from", parent, folder=tmp_path)
     assert exported(tmp_path / "store", tmp_path / "model") == readings["snapshot"]["weights"]
+    # The chart and Compose start the branch with this file.
+    assert choose(tmp_path / "store", listing(tmp_path, run_id="branch")).run.data_mode == "shards"

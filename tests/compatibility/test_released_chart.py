@@ -9,7 +9,7 @@ import pytest
 
 from tests.compatibility.charts import lasting_fields, schema_entries
 from tests.compatibility.versions import NEWEST, recorded, releases_from
-from tests.support.deploy.chart import CHART, IMAGE, helm_template, render_text
+from tests.support.deploy.chart import CHART, IMAGE, fake_cluster, helm_template, render_text
 from tests.support.deploy.manifests import of_kind, walk
 
 READINGS = {
@@ -46,8 +46,17 @@ def test_values_and_their_choices_exist(release):
         for case in READINGS[x]["cases"]
     ],
 )
-def test_values_render_the_same_names_and_immutable_fields(release, case, reuses_values, reusing):
-    chart = reusing if reuses_values else CHART
+def test_values_render_the_same_names_and_immutable_fields(release, case, reuses_values, tmp_path):
+    chart = (
+        with_defaults(NEWEST, tmp_path)
+        if reuses_values
+        else shutil.copytree(CHART, tmp_path / "chart")
+    )
+    # Every release has put these defaults into its ConfigMap, and the upgrade must keep them.
+    mode = "shards" if "command" in case["values"] else "leases"
+    installed = {"DILOCO_DATA_MODE": mode, "DILOCO_TOTAL_GLOBAL_STEPS": "800"}
+    metadata = {"name": "run", "labels": {"app.kubernetes.io/managed-by": "Helm"}}
+    fake_cluster(chart, [{"kind": "ConfigMap", "metadata": metadata, "data": installed}])
     today = lasting_fields(chart, case["values"])
     assert {name: today.get(name) for name in case["lasting"]} == case["lasting"]
 
@@ -62,7 +71,8 @@ def test_the_defaults_of_an_older_chart_are_refused_by_name(tmp_path):
 
 @pytest.mark.integration
 def test_the_defaults_of_the_previous_release_render_like_todays(reusing):
-    values = json.dumps({"image": IMAGE, "command": "python train.py"})
+    """Their length is no longer the default of a command, but a run that has it keeps it."""
+    values = json.dumps({"image": IMAGE, "command": "train", "run": {"total_global_steps": 800}})
     # Each rendering draws new secrets.
     reused, fresh = (
         [x for x in render_text(values, each) if x["kind"] != "Secret"] for each in (reusing, CHART)

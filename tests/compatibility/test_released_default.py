@@ -36,6 +36,7 @@ def test_its_store_keeps_all_settings(readings, flags, tmp_path):
 def test_it_keeps_its_recipe_under_the_settings_file_of_the_chart_and_compose(readings, tmp_path):
     run = choose(tmp_path / "store", listing(tmp_path)).run
     assert of_recipe(run) == of_recipe(paper_settings(**readings["settings"]))
+    assert run.data_mode == readings["settings"]["data_mode"] == "shards"
 
 
 def test_its_description_alone_keeps_the_recipe_as_in_a_snapshot(readings, tmp_path):

@@ -27,7 +27,7 @@ from tests.compatibility.versions import (
 )
 from tests.support.fleet.command_line import output_of
 from tests.support.run_settings import paper_settings
-from tests.support.synchronizer.shard_kit import Model, running
+from tests.support.synchronizer.shard_kit import Model, running, settings_for
 
 RELEASES = releases_from("0.2.0", NEWEST_WITH_RUN)
 FOLDERS = {"first": SHARDED} | {x: recorded(x) / "format-3" for x in RELEASES}
@@ -41,7 +41,7 @@ async def test_sharded_store_resumes_with_the_same_states(tmp_path, writer, num_
     with tarfile.open(folder / "store.tar.xz") as archive:
         archive.extractall(tmp_path, filter="data")
     assert load_published(Model(), tmp_path) == readings["global_step"]
-    async with running(tmp_path, num_shards) as replica:
+    async with running(tmp_path, num_shards, settings_for(data_mode="shards")) as replica:
         assert replica.committed == readings["global_step"]
         assert vector_digests(await states_of(replica)) == readings["vectors"]
 

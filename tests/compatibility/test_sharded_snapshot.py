@@ -31,7 +31,7 @@ async def test_snapshot_exports_and_restores_with_the_same_states(tmp_path, writ
     assert export_digest(snapshots / readings["snapshot"]) == readings["export"]
     restore_store(store, RUN_ID, snapshots, "latest")
     assert export_digest(store) == readings["export"]
-    async with running(store, num_shards) as replica:
+    async with running(store, num_shards, settings_for(data_mode="shards")) as replica:
         assert replica.committed == 5
         assert vector_digests(await states_of(replica)) == readings["vectors"]
 

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import re
+import shutil
 from collections.abc import Iterator
 
 import pytest
 
 from diloco_fleet.local.settings import resolve
 from tests.support.deploy import adoption
-from tests.support.deploy.chart import render
+from tests.support.deploy.chart import CHART, fake_cluster, render
 from tests.support.deploy.chart_values import CERT_MANAGER, CLUSTERS, DATACENTER, HUB, MONITORING
 from tests.support.deploy.manifests import (
     Resource,
@@ -73,13 +74,17 @@ MOVES = {
 
 
 @pytest.fixture(scope="module", params=MOVES)
-def move(request, manifests) -> tuple[list[Resource], list[Resource], list[Resource]]:
+def move(
+    request, manifests, tmp_path_factory
+) -> tuple[list[Resource], list[Resource], list[Resource]]:
     """An overlay's resources, those of them that remain for the install, and the chart's."""
     values, by_hand = MOVES[request.param]
     old = build(manifests / request.param)
     assert by_hand <= set(map(name_of, old))
     remaining = [each for each in old if not is_deleted(each) and name_of(each) not in by_hand]
-    return old, remaining, render(**values)
+    chart = shutil.copytree(CHART, tmp_path_factory.mktemp("move") / "chart")
+    fake_cluster(chart, [find(remaining, "ConfigMap", "run")])
+    return old, remaining, render(chart, **values)
 
 
 @pytest.fixture(scope="module")

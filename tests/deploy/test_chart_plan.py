@@ -19,8 +19,9 @@ from tests.support.deploy.manifests import environment, find, of_kind, pods, qua
 
 pytestmark = pytest.mark.integration
 
-TEAM = "--params 8e9 --chips 32 --gpus-per-node 8 --sites 2 --step 4s --link 10Gbit --codec int4"
-SMALL = "--params 1e8 --chips 16 -M 2 -K 1 -H 24 --codec int4"
+TEAM = "--params 8e9 --chips 32 --gpus-per-node 8 --sites 2 --step 4s --link 10Gbit"
+CLASSIC = "--recipe classic --codec int4"
+SMALL = f"--params 1e8 --chips 16 -M 2 -K 1 -H 24 {CLASSIC}"
 OWN = {
     "image": IMAGE,
     "command": ["torchrun", "/app/train.py"],
@@ -71,7 +72,7 @@ def memory_of(resources: list[dict], name: str) -> float:
 
 @pytest.mark.parametrize("optimizer", ["nesterov", "isoloco", "isoloco-wide"])
 def test_the_values_carry_8b_on_two_sites_of_two_nodes(plan, optimizer):
-    printed = plan(f"{TEAM} --outer-optimizer {optimizer} --json")
+    printed = plan(f"{TEAM} {CLASSIC} --outer-optimizer {optimizer} --json")
     assert "warning" not in printed.err
     sizing = json.loads(printed.out)["sizing"]
 
@@ -109,7 +110,7 @@ def test_the_values_carry_8b_on_two_sites_of_two_nodes(plan, optimizer):
 
 
 def test_70b_on_two_sites_of_512_gpus_keeps_its_pace_and_passes_the_checks(plan):
-    printed = plan("--params 70e9 --chips 1024 --sites 2 -M 2 -K 1 --step 4s --codec int4 --json")
+    printed = plan(f"--params 70e9 --chips 1024 --sites 2 -M 2 -K 1 --step 4s {CLASSIC} --json")
     assert "warning" not in printed.err
     planned = json.loads(printed.out)
     assert planned["recommended"]["measured_h"] == pytest.approx(24, abs=0.5)

@@ -6,7 +6,7 @@ import shutil
 import pytest
 import yaml
 
-from tests.support.deploy.chart import CHART, NOTES_AS_RESOURCE, helm, render
+from tests.support.deploy.chart import CHART, NOTES_AS_RESOURCE, fake_cluster, helm, render
 from tests.support.deploy.manifests import environment, find, of_kind
 
 pytestmark = pytest.mark.integration
@@ -19,27 +19,18 @@ INSTALLED = {
     "snapshots": {"location": "s3://bucket/run"},
     "networkPolicy": {"allowHttps": True},
 }
-FAKE_CLUSTER = """
-{{- define "diloco.live" }}{{ (index . 0).Files.Get (index . 2) }}{{ end }}
-{{- define "diloco.hasCluster" }}true{{ end }}
-{{- define "diloco.canExpand" }}{{ if eq . "elastic" }}true{{ end }}{{ end }}
-"""
-KINDS = ("ConfigMap", "Deployment", "Job", "PersistentVolumeClaim", "Pod", "StatefulSet")
 
 
 @pytest.fixture
 def apply(tmp_path):
     """Renders a change while the cluster holds some resources."""
     chart = shutil.copytree(CHART, tmp_path / "chart")
-    (chart / "templates/_live.tpl").write_text(FAKE_CLUSTER)
     (chart / "templates/notes.yaml").write_text(NOTES_AS_RESOURCE)
 
     def apply(live, change, *flags, manager="Helm"):
         for resource in live:
             resource["metadata"].setdefault("labels", {})["app.kubernetes.io/managed-by"] = manager
-        for kind in KINDS:
-            bound = ({"status": {"phase": "Bound"}} | x for x in of_kind(live, kind))
-            (chart / kind).write_text(json.dumps({x["metadata"]["name"]: x for x in bound}))
+        fake_cluster(chart, live)
         flags = ("--values=-", f"--set=image=train:2,{change}", *flags)
         return helm("template", chart, *flags, given=json.dumps(INSTALLED))
 
@@ -117,11 +108,35 @@ def test_learners_that_a_failed_upgrade_left_behind_are_reported(upgrade):
     assert "several sets of learners" in upgrade([*render(**INSTALLED), *orphans], "learners=2")
 
 
-def test_the_default_length_never_replaces_that_of_a_stored_run(upgrade):
-    own = INSTALLED | {"command": "python train.py", "run": {"total_global_steps": 800}}
-    live = stores(render(**own), finished=True)
-    assert "this run has run.total_global_steps 800" in upgrade(live, "command=train")
-    assert upgrade(live, "command=train,run.epochs=1") == ""
+def variables_of(done):
+    assert done.returncode == 0, done.stderr
+    return find([*filter(None, yaml.safe_load_all(done.stdout))], "ConfigMap", "run")["data"]
+
+
+def test_a_run_keeps_the_data_mode_and_the_length_that_its_values_never_named(apply):
+    """Charts up to 0.8.0 gave a command these two settings by default."""
+    former = {"data_mode": "shards", "total_global_steps": 800}
+    running = render(**INSTALLED, command="train", run=former)
+    stopped = stores(running, finished=False)
+    for live in (running + stopped, running, stopped):
+        upgraded = variables_of(apply(live, "command=train", "--is-upgrade"))
+        assert upgraded == find(running, "ConfigMap", "run")["data"]
+    in_passes = variables_of(apply(stopped, "command=train,run.epochs=1", "--is-upgrade"))
+    assert in_passes["DILOCO_DATA_MODE"] == "shards"
+    assert "DILOCO_TOTAL_GLOBAL_STEPS" not in in_passes
+
+
+def test_a_new_run_of_a_command_names_neither_a_data_mode_nor_a_length(apply):
+    done = apply([], "command=train")
+    assert variables_of(done).keys() == {"DILOCO_COMMAND", "DILOCO_NUM_LEARNERS", "DILOCO_RUN_ID"}
+    assert "ends when the scripts have made their passes" in notes_of(done)
+
+
+def test_naming_the_default_data_mode_changes_nothing(upgrade):
+    running = render(**INSTALLED)
+    live = running + stores(running, finished=False)
+    assert upgrade(live, "run.data_mode=leases") == ""
+    assert "run.data_mode leases, which can never change" in upgrade(live, "run.data_mode=shards")
 
 
 SHARDS = "run.data_mode=shards"

@@ -65,7 +65,7 @@ def test_a_configuration_file_accepts_the_usual_forms(file, encoding):
         [synchronizer]
         address = "127.0.0.1:0"
     """
-    assert resolved(file=file(text, encoding)) == resolved({"recipe": "classic"}) | {
+    assert resolved(file=file(text, encoding)) == resolved() | {
         "total_global_steps": 10_000,
         "heartbeat_timeout_s": 30.0,
         "grace": False,

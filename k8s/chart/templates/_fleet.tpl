@@ -65,12 +65,20 @@
 {{- $total }}
 {{- end }}
 
-{{/* The settings of the run as variables, in JSON. */}}
+{{/*
+The settings of the run as variables, in JSON. A run keeps its data mode and its length unless the
+values name them. If nothing has recorded the mode, the stores decide it.
+*/}}
 {{- define "diloco.settings" }}
-{{- $total := include "diloco.allLearners" . }}
-{{- $settings := dict "run_id" "run" "num_learners" $total "data_mode" (ternary "leases" "shards" (empty .Values.command)) }}
-{{- if not (or .Values.command (include "diloco.hasTotalTokens" .)) }}{{ $_ := set $settings "total_global_steps" 800 }}{{ end }}
-{{- $variables := dict }}
+{{- $settings := dict "run_id" "run" "num_learners" (include "diloco.allLearners" .) }}
+{{- $recorded := include "diloco.recordedSettings" . | fromJson }}
+{{- $variables := pick $recorded "DILOCO_DATA_MODE" }}
+{{- if not (or (include "diloco.hasTotalTokens" .) (pick .Values.run "total_global_steps" "epochs")) }}
+{{- $length := pick $recorded "DILOCO_TOTAL_TOKENS" "DILOCO_TOTAL_GLOBAL_STEPS" "DILOCO_EPOCHS" }}
+{{- if hasKey .Values.run "total_tokens" }}{{ $length = dict }}{{ end }}
+{{- if not (or $length .Values.command) }}{{ $length = dict "DILOCO_TOTAL_GLOBAL_STEPS" "800" }}{{ end }}
+{{- $variables = merge $variables $length }}
+{{- end }}
 {{- range list $settings .Values.run .Values.trainer }}
 {{- range $name, $value := . }}
 {{- /* YAML reads an unquoted `off` as false. */}}
@@ -85,6 +93,9 @@
 {{- end }}
 {{- toJson $variables }}
 {{- end }}
+
+{{/* The data mode in a run's variables. */}}
+{{- define "diloco.dataMode" }}{{ .DILOCO_DATA_MODE | default "leases" | trim | lower }}{{ end }}
 
 {{/* The data of ConfigMap `run`, in JSON. */}}
 {{- define "diloco.runVariables" }}
@@ -105,5 +116,6 @@
 
 {{/* A digest of everything that cannot change while the fleet runs. */}}
 {{- define "diloco.digest" }}
-{{- list (include "diloco.settings" .) (empty .Values.command) .Values.tls.mode .Values.synchronizer.shards .Values.redis.sentinel .Values.redis.external.url | toJson | sha256sum | trunc 16 }}
+{{- $settings := merge (include "diloco.settings" . | fromJson) (dict "DILOCO_DATA_MODE" "leases") }}
+{{- list (toJson $settings) (empty .Values.command) .Values.tls.mode .Values.synchronizer.shards .Values.redis.sentinel .Values.redis.external.url | toJson | sha256sum | trunc 16 }}
 {{- end }}

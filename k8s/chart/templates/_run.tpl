@@ -17,6 +17,16 @@ recorded its `settings`, the `script` that last trained it, and whether it is `f
 {{- $run }}
 {{- end }}
 
+{{/* The variables of the installed release, or else of the stored run, as JSON. It is looked up once. */}}
+{{- define "diloco.recordedSettings" }}
+{{- if not .RecordedSettings }}
+{{- $installed := ((include "diloco.live" (list . "v1" "ConfigMap") | fromJson).run).data }}
+{{- $stored := (include "diloco.storedRun" . | default "{}" | fromJson).settings }}
+{{- $_ := set . "RecordedSettings" (or $installed $stored dict | toJson) }}
+{{- end }}
+{{- .RecordedSettings }}
+{{- end }}
+
 {{/* Not empty if no synchronizer is ready, and one has refused its settings or its store. */}}
 {{- define "diloco.isStranded" }}
 {{- $isReady := false }}
@@ -38,23 +48,19 @@ variables.
 {{- define "diloco.checkFixedSettings" }}
 {{- $old := last . }}
 {{- $new := include "diloco.settings" (first .) | fromJson }}
-{{- $mode := $old.DILOCO_DATA_MODE | trim | lower }}
+{{- $mode := include "diloco.dataMode" $old }}
 {{- $fixed := list "run.run_id" "run.data_mode" "trainer.seed" "trainer.sequence_length" }}
 {{- $fixed = concat $fixed (ternary (list "run.data_length") (list "run.num_learners" "trainer.batch_size") (eq $mode "leases")) }}
 {{- $anew := "begin a new run in another namespace, or as a branch of this one (see docs/helm.md)" }}
-{{- /* The default length would replace the run's own. */}}
-{{- if not (pick $new "DILOCO_TOTAL_TOKENS" "DILOCO_TOTAL_GLOBAL_STEPS" "DILOCO_EPOCHS") }}
-{{- range $variable, $length := pick $old "DILOCO_TOTAL_TOKENS" "DILOCO_TOTAL_GLOBAL_STEPS" "DILOCO_EPOCHS" }}
-{{- fail (printf "this run has run.%s %s, which the values no longer give. Give it, or another length" (trimPrefix "DILOCO_" $variable | lower) $length) }}
-{{- end }}
-{{- end }}
 {{- range $value := $fixed }}
 {{- $variable := splitList "." $value | last | upper | print "DILOCO_" }}
 {{- $was := get $old $variable | trim }}
 {{- $is := get $new $variable | trim }}
 {{- $differs := ne $was $is }}
 {{- if eq $value "run.data_mode" }}
-{{- $differs = ne $mode (lower $is) }}
+{{- $was = $mode }}
+{{- $is = include "diloco.dataMode" $new }}
+{{- $differs = ne $was $is }}
 {{- else if ne $value "run.run_id" }}
 {{- /* A data_length of 0 stands for whatever length the run has. */}}
 {{- $number := ternary `[1-9]\d*` `(0|[1-9]\d*)` (eq $value "run.data_length") }}

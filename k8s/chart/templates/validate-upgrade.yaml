@@ -36,7 +36,7 @@ An upgrade that cannot succeed must therefore fail here, before anything is appl
 {{- with ((include "diloco.live" (list $ "v1" "ConfigMap") | fromJson).run).data }}
 {{- /* Without a caretaker, nothing records whether the run has begun. */}}
 {{- if not (include "diloco.live" (list $ "apps/v1" "Deployment") | fromJson).caretaker }}{{ include "diloco.checkFixedSettings" (list $ .) }}{{ end }}
-{{- if and (eq (lower .DILOCO_DATA_MODE) "leases") (ne .DILOCO_NUM_LEARNERS (include "diloco.settings" $ | fromJson).DILOCO_NUM_LEARNERS) }}
+{{- if and (eq (include "diloco.dataMode" .) "leases") (ne .DILOCO_NUM_LEARNERS (include "diloco.settings" $ | fromJson).DILOCO_NUM_LEARNERS) }}
 {{- $remedy = printf "%s. A run with leases needs no stop to add or remove learners, if you set run.num_learners=%s" $stop .DILOCO_NUM_LEARNERS }}
 {{- end }}
 {{- end }}

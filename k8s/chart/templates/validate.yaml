@@ -114,14 +114,15 @@
 {{- if and (atoi ($run.DILOCO_EPOCHS | default "0")) (or (not $v.command) (include "diloco.hasTotalTokens" .) (ne ($run.DILOCO_TOTAL_GLOBAL_STEPS | default "0") "0")) }}
 {{- fail "run.epochs needs a command, and replaces run.total_tokens and run.total_global_steps; remove those, or set them to 0" }}
 {{- end }}
+{{- $hasFixedShards := eq (include "diloco.dataMode" $run) "shards" }}
 {{- $planned := atoi $run.DILOCO_NUM_LEARNERS }}
 {{- if and $planned (gt (atoi ($run.DILOCO_QUORUM | default (toString $declared.run.quorum.default))) $planned) }}
 {{- fail (printf "run.quorum is %s, but only %d learners are planned; lower it, or add learners" $run.DILOCO_QUORUM $planned) }}
 {{- end }}
-{{- if and $planned (eq (lower $run.DILOCO_DATA_MODE) "shards") (lt $planned (atoi (include "diloco.allLearners" .))) }}
-{{- fail "run.num_learners is below the number of learners, so some would get no data; remove it, or set run.data_mode to leases" }}
+{{- if and $planned $hasFixedShards (lt $planned (atoi (include "diloco.allLearners" .))) }}
+{{- fail "run.num_learners is below the number of learners, so some would get no data; remove it, or begin a run without run.data_mode shards" }}
 {{- end }}
-{{- if and $v.snapshots.skipData (ne (toString $v.snapshots.skipData) "discarded") (ne (lower $run.DILOCO_DATA_MODE) "leases") }}
+{{- if and $v.snapshots.skipData (ne (toString $v.snapshots.skipData) "discarded") $hasFixedShards }}
 {{- fail "a number in snapshots.skipData needs a run with run.data_mode leases; set it to discarded" }}
 {{- end }}
 {{- with $v.learner.minPods }}
@@ -129,8 +130,8 @@
 {{- fail (printf "learner.minPods is %d, but an island has only %d pods; lower it, or raise learner.pods" (int .) (int $v.learner.pods)) }}
 {{- end }}
 {{- end }}
-{{- if and (include "diloco.isElastic" .) (ne (lower $run.DILOCO_DATA_MODE) "leases") }}
-{{- fail "with learner.minPods, the number of an island's ranks changes, which needs leased data; set run.data_mode to leases in every release" }}
+{{- if and (include "diloco.isElastic" .) $hasFixedShards }}
+{{- fail "with learner.minPods, the number of an island's ranks changes, which needs leased data; remove it, or begin a run without run.data_mode shards" }}
 {{- end }}
 {{- if and (include "diloco.isElastic" .) (include "diloco.hasLearners" .) (semverCompare "<1.31.0-0" .Capabilities.KubeVersion.Version) }}
 {{- fail "learner.minPods needs the success policy of Kubernetes 1.31, without which a Job that lacks a pod never completes; upgrade the cluster, or remove the value" }}

@@ -73,7 +73,11 @@ def test_a_script_is_healthy_keeps_its_state_and_is_exported(tmp_path, command, 
     image, base = (f"decoupled-diloco/{x}:{os.environ['IMAGE_TAG']}" for x in ("train", "learner"))
     build_readme_image(image, base)
     fleet = ComposeFleet(
-        LEARNER_IMAGE=image, LEARNER_COMMAND=command, PACE=0.2, DILOCO_TOTAL_GLOBAL_STEPS=STEPS
+        LEARNER_IMAGE=image,
+        LEARNER_COMMAND=command,
+        PACE=0.2,
+        DILOCO_TOTAL_GLOBAL_STEPS=STEPS,
+        DILOCO_DATA_MODE="shards",
     )
     fleet.compose("--profile", "tools", "down", "--volumes", "--remove-orphans")
     fleet.compose("up", "--detach", "--no-build")
@@ -152,7 +156,6 @@ def test_a_leased_mixture_keeps_its_weights_and_repeats_nothing(recipe):
         LEARNER_COMMAND=f"python -c {shlex.quote(MIXTURE)}",
         PACE=0.1,
         DILOCO_RECIPE=recipe,
-        DILOCO_DATA_MODE="leases",
         DILOCO_NUM_LEARNERS=2,
         DILOCO_QUORUM=2,
         DILOCO_TOTAL_TOKENS=16_000,

@@ -17,22 +17,23 @@ require_containers()
 
 @pytest.mark.integration
 @pytest.mark.parametrize(
-    ("variables", "data_mode"),
+    "variables",
     [
-        ({}, []),
-        ({"LEARNER_COMMAND": "python train.py 'a b'"}, ["--data-mode=shards"]),
-        ({"LEARNER_COMMAND": "python a.py", "LEARNER_INTEGRATION": "trl"}, ["--data-mode=shards"]),
-        ({"LEARNER_COMMAND": "python a.py", "DILOCO_DATA_MODE": "leases"}, ["--data-mode=leases"]),
+        {},
+        {"LEARNER_COMMAND": "python train.py 'a b'"},
+        {"LEARNER_COMMAND": "python a.py", "LEARNER_INTEGRATION": "trl"},
+        {"LEARNER_COMMAND": "python a.py", "DILOCO_DATA_MODE": "shards"},
     ],
 )
-def test_two_variables_select_the_users_image_and_command(variables, data_mode) -> None:
+def test_two_variables_select_the_users_image_and_command(variables) -> None:
     image = {"LEARNER_IMAGE": "example.org/mine:1"} if variables else {}
     done = subprocess.run(
         ("docker", "compose", "--env-file=/dev/null", "--file=compose/compose.yaml", "config"),
         cwd=ROOT, env=os.environ | variables | image, capture_output=True, check=True,
     )  # fmt: skip
     found = yaml.safe_load(done.stdout)["services"]
-    assert (found["prepare"].get("command") or []) == data_mode
+    data_mode = found["prepare"]["environment"].get("DILOCO_DATA_MODE")
+    assert data_mode == variables.get("DILOCO_DATA_MODE")
     for name in ("prepare", "learner", "learner-b"):
         assert found[name]["environment"]["DILOCO_COMMAND"] == variables.get("LEARNER_COMMAND", "")
     for name in ("learner", "learner-b"):
@@ -56,6 +57,5 @@ def test_the_settings_of_diloco_init_reach_the_containers(tmp_path, monkeypatch)
     prepare, learner = (config["services"][name] for name in ("prepare", "learner"))
     assert (config["name"], learner["image"]) == ("my-project", "my-project:dev")
     assert shlex.split(learner["environment"]["DILOCO_COMMAND"])[1:] == ["train.py", *arguments]
-    assert prepare["command"] == ["--data-mode=leases"]
     assert prepare["environment"]["DILOCO_TOTAL_TOKENS"] == "20B"
     assert not prepare["environment"].get("DILOCO_RECIPE"), "the run decides whether to flatten"

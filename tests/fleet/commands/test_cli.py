@@ -111,7 +111,7 @@ def test_run_refuses_unknown_settings_in_a_file_with_the_nearest_name(somewhere:
     refused(diloco("run", "--config", "f.toml"), "CONFIG_UNKNOWN_KEY", "quorom", "quorum")
     (somewhere / "f.toml").write_text("[fleeet]\npace = 2\n")
     refused(diloco("run", "--config", "f.toml"), "CONFIG_UNKNOWN_KEY", "fleeet", "fleet")
-    (somewhere / "f.toml").write_text("[trainer]\nnum_shards = 2\n")
+    (somewhere / "f.toml").write_text('[run]\ndata_mode = "shards"\n[trainer]\nnum_shards = 2\n')
     refused(diloco("run", "--config", "f.toml"), "CONFIG_CONFLICT", "num_shards is 2")
     (somewhere / "f.toml").write_text('[run]\ntrainer_json = "{}"\n')
     refused(diloco("run", "--config", "f.toml"), "CONFIG_CONFLICT", "[trainer]")

@@ -24,3 +24,9 @@ def test_only_the_recipe_fast_gives_way_to_auto(of_parent, flags, expected, tmp_
     monkeypatch.setattr("diloco_fleet.local.restore.begun_in", lambda _: stored)
     branch = resolve_branch(flags, None, RunFiles(tmp_path), "branch").run.value
     assert of_recipe(branch) == stored | {"recipe": expected}
+
+
+def test_a_branch_keeps_its_parents_fixed_shards(tmp_path):
+    parent = resolve({"data_mode": "shards"}, {}, None, default_run_id="main")
+    RunFiles(tmp_path).config.write_text(parent.to_toml())
+    assert resolve_branch({}, None, RunFiles(tmp_path), "branch").run.value.data_mode == "shards"

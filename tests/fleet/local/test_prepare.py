@@ -114,6 +114,22 @@ def test_a_users_command_keeps_its_data_length_and_gets_no_corpus(tmp_path: Path
     assert f"command: {line}" in result.output
 
 
+def test_a_data_mode_that_is_not_given_is_left_to_the_store(tmp_path: Path) -> None:
+    files = RunFiles(tmp_path / "run")
+    for _ in range(2):
+        prepare(files.root, command="python train.py")
+        assert "data_mode" not in files.synchronizer_config.read_text()
+    assert (served(files).data_mode, served(files).epochs) == ("leases", 1)
+
+
+def test_a_compose_project_keeps_what_an_earlier_release_gave_it_by_default(tmp_path: Path) -> None:
+    files = RunFiles(tmp_path / "run")
+    prepare(files.root, "--data-mode=shards", command="python train.py", total_global_steps=800)
+    before = served(files)
+    prepare(files.root, command="python train.py")
+    assert served(files) == before
+
+
 def test_a_data_length_that_is_not_the_corpus_length_is_never_replaced_silently(
     tmp_path: Path, text: Path
 ) -> None:

@@ -57,16 +57,20 @@ def test_flags_and_variables_override_both_files(changes):
     assert changed == {"run.quorum": 3, "run.sync_interval": 96}
 
 
+def test_a_run_with_fixed_shards_keeps_them(changes):
+    assert changes("run.quorum = 2", data_mode="shards") == {"run.quorum": 2}
+
+
 def test_leases_allow_another_number_of_learners(changes):
-    changed = changes("", {"num_learners": 6}, data_mode="leases")
+    changed = changes("", {"num_learners": 6})
     assert changed == {"run.num_learners": 6, "trainer.num_shards": 6}
 
 
 @pytest.mark.parametrize(
     ("text", "remedy"),
-    [("run.num_learners = 6", "--data-mode leases"), ("run.run_id = 'b'", "leave the id out")],
+    [("run.num_learners = 6", "fixed data shards"), ("run.run_id = 'b'", "leave the id out")],
 )
 def test_a_setting_that_defines_the_run_cannot_change(changes, text, remedy):
     with pytest.raises(UsageError, match=remedy) as refusal:
-        changes(text)
+        changes(text, data_mode="shards")
     assert refusal.value.reason is Reason.CONFIG_CONFLICT

@@ -22,6 +22,12 @@ NOTES_AS_RESOURCE = """\
 kind: Notes
 text: {{ include (print .Template.BasePath "/NOTES.txt") . | toJson }}
 """
+_FAKE_CLUSTER = """
+{{- define "diloco.live" }}{{ (index . 0).Files.Get (index . 2) }}{{ end }}
+{{- define "diloco.hasCluster" }}true{{ end }}
+{{- define "diloco.canExpand" }}{{ if eq . "elastic" }}true{{ end }}{{ end }}
+"""
+_KINDS = ("ConfigMap", "Deployment", "Job", "PersistentVolumeClaim", "Pod", "StatefulSet")
 _RECOMMENDED = {"image": IMAGE, "caretaker": {"enabled": True}}
 _OF_THE_CARETAKER = {
     "Deployment/caretaker gets a token that it does not need",
@@ -49,6 +55,14 @@ def helm(*arguments: object, given: str) -> subprocess.CompletedProcess[str]:
     )
 
 
+def fake_cluster(chart: Path, live: list[Resource]) -> None:
+    """Lets a copy of the chart find some resources in its namespace."""
+    (chart / "templates/_live.tpl").write_text(_FAKE_CLUSTER)
+    for kind in _KINDS:
+        bound = ({"status": {"phase": "Bound"}} | x for x in of_kind(live, kind))
+        (chart / kind).write_text(json.dumps({x["metadata"]["name"]: x for x in bound}))
+
+
 @functools.cache
 def helm_template(
     values: str, chart: Path = CHART, version: str = _OLDEST
@@ -65,9 +79,9 @@ def render_text(values: str, chart: Path = CHART, version: str = _OLDEST) -> lis
     return parse(done.stdout)
 
 
-def render(**values: object) -> list[Resource]:
+def render(chart: Path = CHART, /, **values: object) -> list[Resource]:
     """The resources for some values, on top of an image and the recommended caretaker."""
-    return render_text(json.dumps(_RECOMMENDED | values))
+    return render_text(json.dumps(_RECOMMENDED | values), chart)
 
 
 def patched(resources: list[Resource], *components: str) -> list[Resource]:
