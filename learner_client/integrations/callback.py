@@ -10,6 +10,9 @@ run, learners restart and differ in speed, so the callback takes over both:
   step. A restarted trainer continues at the *recorded* count, which is usually newer than its
   *own*, from its checkpoint. Rank 0 decides, so that all ranks agree.
 
+Its data is divided among the sites, and in a run without a length its limits count the work of the
+whole fleet; see `leasing`.
+
 A script may run several trainers in turn, and each is a *stage*. A *restore* sets the run back to a
 snapshot, and discards the later steps. A *branch* is a new run from a snapshot of a parent run. The
 *published* parameters are the run's merged model.
@@ -37,7 +40,8 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from decoupled_diloco.config.loading import ENV_PREFIX
 from decoupled_diloco.errors import Reason, UsageError
-from decoupled_diloco.values.endings import OWN_SCHEDULE_ADVICE, RunProgress
+from decoupled_diloco.settings import RunSettings
+from decoupled_diloco.values.endings import OWN_SCHEDULE_ADVICE, SCRIPT_ENDED, RunProgress
 from decoupled_diloco.values.fingerprints import check_fingerprints
 from learner_client import Island, Learner, OptimizerState, wait_for_settings
 from learner_client.config.environment import choose_mode, read_environment
@@ -46,6 +50,7 @@ from learner_client.core.schedule import ScheduleClock, length_of_run, position_
 from learner_client.core.trainer_count import (
     Count,
     Data,
+    Role,
     Start,
     begun,
     continued,
@@ -56,6 +61,7 @@ from learner_client.data.cursor import loader_parts
 from learner_client.data.fingerprints import tokenizer_fingerprint
 from learner_client.data.sources import SourceMeter
 from learner_client.integrations.feed import Feed
+from learner_client.integrations.leasing import LeasedFeed, can_lease
 from learner_client.integrations.schedule import (
     FleetSchedule,
     Span,
@@ -88,10 +94,8 @@ _UNLIMITED_FACTOR: Final = 100
 """Scripts write ``max_steps=10**9`` to mean unlimited. A limit that is a power of ten, and at least
 so many times the run's length, is therefore only logged and raises no warning in the run."""
 
-_first_limits_of_ended: Final[weakref.WeakKeyDictionary[object, list[int]]] = (
-    weakref.WeakKeyDictionary()
-)
-"""For each model, the `Count.first_limit` of each trainer that has ended in this process."""
+_ended: Final[weakref.WeakKeyDictionary[object, list[Count]]] = weakref.WeakKeyDictionary()
+"""For each model, the last count of each trainer that has ended in this process."""
 
 
 class LearnerCallback:
@@ -119,8 +123,8 @@ class LearnerCallback:
         stage: the number of this trainer, from 0, if a script or a chain of jobs has several. After
             a restart, an earlier one than the last that trained takes no step, that one continues,
             and a later one counts from 0. By default, their data tells them apart.
-        split_data: whether to train on this learner's share of the training data, which must then
-            be the same for all learners. An epoch becomes one pass over the share.
+        split_data: False lets every learner read all of its data, even if others have the same.
+            True splits the data into fixed shares in a run with ``data_mode = shards``.
         **options: other keyword arguments of ``Learner`` or ``Island``, with the same defaults from
             ``DILOCO_*`` variables.
 
@@ -149,7 +153,7 @@ class LearnerCallback:
         *,
         learner_id: str | None = None,
         stretch_schedule: bool | None = None,
-        split_data: bool = False,
+        split_data: bool | None = None,
         stage: int | None = None,
         **options: Any,  # noqa: ANN401 - passed to Learner
     ) -> None:
@@ -248,9 +252,7 @@ class LearnerCallback:
         self.while_joined.enter_context(learner)
         self._learner = learner
         self.figures = Figures(self._learner)
-        self._first_limits_of_ended = _first_limits_of_ended.setdefault(
-            getattr(parts[0], "module", parts[0]), []
-        )
+        self._ended = _ended.setdefault(getattr(parts[0], "module", parts[0]), [])
         self._begin_progress()
 
     def _add_tokenizer(self, options: dict[str, Any]) -> None:
@@ -272,6 +274,7 @@ class LearnerCallback:
         self._schedules: list[tuple[FleetSchedule, float]] = []  # Each with its period.
         self._followers: list[Callable[[float], None]] = []
         self._has_finished_rounds = False
+        self._leased: LeasedFeed | None = None
         uses_record = (
             "data_position" in self._trainer_record.options.behaviors
             or self._stated_stage is not None
@@ -313,6 +316,9 @@ class LearnerCallback:
 
     def fetch_num_learners(self) -> int:
         """Returns the run's number of learners before joining. All ranks must call it."""
+        return self._fetch_before_join(lambda run: run.num_learners)
+
+    def _fetch_before_join(self, read: Callable[[RunSettings], int]) -> int:
         options = self._options
 
         def fetch() -> int:
@@ -324,7 +330,7 @@ class LearnerCallback:
                     timeout_s=options.get("join_timeout_s", 300.0),
                     security=options.get("security") or defaults.security(),
                 )
-            return run.num_learners
+            return read(run)
 
         if _has_several_ranks():  # Only rank 0 has credentials, so it fetches and broadcasts.
             return Ranks(options.get("rank_timeout_s", 1800.0)).on_root(fetch, may_wait=True)
@@ -346,7 +352,7 @@ class LearnerCallback:
         is_complete = self.learner.settings.has_end and self.learner.progress == 1
         is_complete |= self._count is not None and self._count.is_complete
         is_past_end = span is not None and self.fleet_steps / period >= (run_length or span.length)
-        if is_past_end and not is_complete:
+        if is_past_end and not (is_complete or self._sets_length):
             remedy = "raise max_steps or the length of the schedule"
             self._trainer_record.warn(
                 Reason.SCHEDULE_NOT_FITTED,
@@ -389,7 +395,7 @@ class LearnerCallback:
             self._warn_of_limit(length)
         self._ends_at_limit = is_settled and self._max_steps < (length or math.inf)
         self.run_steps: float = min(length, self._max_steps)
-        if self._ends_at_limit and self.is_script_unchanged and not length:
+        if self._ends_at_limit and self.is_script_unchanged and not (length or self._sets_length):
             self.run_steps = self._max_steps
 
     def _warn_of_limit(self, length: float) -> None:
@@ -463,9 +469,15 @@ class LearnerCallback:
     @property
     def _trainer_stage(self) -> int:
         """The stage that the script states, or else the number of trainers that have ended."""
-        return (
-            len(self._first_limits_of_ended) if self._stated_stage is None else self._stated_stage
-        )
+        return len(self._ended) if self._stated_stage is None else self._stated_stage
+
+    @property
+    def _sets_length(self) -> bool:
+        """Whether the trainer's limits count the fleet's work, and not this site's."""
+        return self._leased is not None and self._leased.sets_length
+
+    def _can_lease(self, loader: object) -> bool:
+        return can_lease(self.learner, loader, may_divide=self.split_data is not False)
 
     def _open_feed(self, loader: Iterable[Any], **options: Any) -> Feed:  # noqa: ANN401
         """Continues a loader until the run is left. Arguments: ``Learner.resume_loader``."""
@@ -476,7 +488,7 @@ class LearnerCallback:
     def _continue_count(
         self,
         own: Count,
-        feed: Feed | None,
+        feed: Feed | LeasedFeed | None,
         *,
         counts_epochs: bool,
         lengths: Sequence[float],
@@ -488,7 +500,7 @@ class LearnerCallback:
 
         Args:
             own: the trainer's plan, and the place that its own checkpoint has given it.
-            feed: its data, unless the script or the leases position that.
+            feed: its data, unless the script positions that.
             counts_epochs: whether its limit follows from a number of epochs.
             lengths: the inner steps of each of its schedules that has an end.
             schedulers: those that its checkpoint has moved.
@@ -502,13 +514,14 @@ class LearnerCallback:
             # After a restore with --skip-data, the count returns to the snapshot, unless it is tied
             # to the data. Without feed and loader, the script picks the data by the epoch.
             follows_data = counts_epochs or not can_go_back or (feed is None and loader is None)
+            follows_data |= self._sets_length
             self._recorded_count = self._recorded_count.after_skip(follows_data=follows_data)
         run = self.learner.settings
         recorded = self._recorded_count
         own = replace(
             own,
             stage=self._trainer_stage,
-            first_limit=next(iter(self._first_limits_of_ended), own.limit),
+            first_limit=self._ended[0].first_limit if self._ended else own.limit,
             branch_step=self.learner.branch_step,
         )
         is_fitted = self.stretch_schedule and (run.has_end or self.is_script_unchanged)
@@ -517,7 +530,7 @@ class LearnerCallback:
         start = Start(
             own=own,
             counts_epochs=counts_epochs,
-            data=_classify_source(loader) if feed is None else _classify_feed(feed),
+            data=_classify_source(loader) if feed is None else _classify_feed(feed, recorded),
             is_stage_stated=self._stated_stage is not None,
             may_go_back=self._is_run_restored and (can_go_back or self._is_discarded(own.step)),
             decays=decays,
@@ -527,6 +540,9 @@ class LearnerCallback:
             run_steps=self.run_steps or math.inf,
         )
         self._count = count = self._trainer_record.decide(lambda: self._decide_count(start))
+        if self._leased is not None and not count.is_complete:
+            self._leased.continue_at(count, recorded, self._ended[-1].totals if self._ended else {})
+            self._count = count = replace(count, epoch=self._leased.epoch)
         self._has_gone_back = recorded is not None and max(count.step, recorded.step) < own.step
         if self._has_gone_back:
             self._go_back(own.step, count.step, schedulers, is_able=can_go_back)
@@ -554,6 +570,8 @@ class LearnerCallback:
             if finding.doubt:
                 self._trainer_record.warn(Reason.TRAINER_LENGTH, f"{finding.doubt}; {STAGE_ADVICE}")
             count = continued(recorded, start, finding.role)
+            if self._sets_length and finding.role is not Role.PASSED:
+                count = replace(count, is_complete=False)  # Only the leases know what is left.
         else:
             count = self._begin_count(recorded, start)
         if count.is_complete:
@@ -568,6 +586,8 @@ class LearnerCallback:
         In a branch, ``of_parent`` is the parent run's count, if it has one. The trainer may
         continue that count, unless the branch has its own schedule, which begins at step 0.
         """
+        if of_parent is not None and of_parent.is_complete and self._sets_length:
+            of_parent = replace(of_parent, step=of_parent.limit)  # The fleet has shared its steps.
         choice = self._branch_schedule
         is_own = self._branch_schedule == "own"
         if choice == "auto" and is_fine_tuning(of_parent, start):
@@ -628,7 +648,7 @@ class LearnerCallback:
         """Notes that the trainer has ended without an error, so a further one is no restart."""
         # A trainer whose checkpoint was already complete may end without ever getting a count.
         count = self._count or self._recorded_count or Count()
-        self._first_limits_of_ended.append(count.first_limit)
+        self._ended.append(replace(count, totals=self._leased.totals if self._leased else {}))
 
     def _update_place(self, count: Count) -> Count:
         """A subclass returns the count with its trainer's epoch and batch after this step."""
@@ -660,13 +680,12 @@ class LearnerCallback:
             DilocoError: as ``Learner.step``.
         """
         learner = self.learner
+        leased = self._leased
+        is_last &= not self._sets_length
         if self._count is not None:
-            self._count = replace(
-                self._update_place(self._count),
-                step=self._count.step + 1,
-                local_step=learner.local_step + 1,
-                is_complete=is_last,
-            )
+            count = self._update_place(replace(self._count, is_complete=is_last))
+            count = count if leased is None else leased.update_place(count)
+            self._count = replace(count, step=count.step + 1, local_step=learner.local_step + 1)
             self._write_count()
         self._trainer_record.report_steps_left(self._trainer_steps_left())
         learner.step(num_tokens=num_tokens, loss=loss, num_samples=num_samples)
@@ -674,6 +693,10 @@ class LearnerCallback:
         # This avoids `learner.draining`: once that is read, the learner assumes that the script
         # itself tells an early stop from the run's end.
         is_over = learner.finished or learner.status.state is State.DRAINING
+        if leased is not None and not (is_over or is_last):
+            leased.on_step()
+            leased.settle()
+            is_over = leased.is_complete or leased.is_stopped
         if is_over or is_last:  # Adopt before the trainer's final evaluation and checkpoint.
             self._adopt_last()
         self._advance_schedules()
@@ -682,7 +705,7 @@ class LearnerCallback:
     def _trainer_steps_left(self) -> int | None:
         if self._max_steps == math.inf:
             return None
-        done = self.fleet_steps if self._count is None else self._count.step
+        done = self.fleet_steps if self._count is None or self._sets_length else self._count.step
         return max(round(self._max_steps - done), 0)
 
     def _adopt_last(self) -> None:
@@ -692,7 +715,12 @@ class LearnerCallback:
         """
         if not self._has_finished_rounds and self.learner.status.state is not State.DRAINING:
             self._has_finished_rounds = True
-            self._trainer_record.finish_rounds()
+            learner = self.learner
+            if learner.settings.epochs or self._sets_length:
+                learner._meet_at_end(SCRIPT_ENDED)
+                learner._entering_thread = 0  # A second meeting would wait for a later trainer.
+            else:
+                self._trainer_record.finish_rounds()
         self.learner.adopt_published()
 
     def saved_to(self, folder: str | os.PathLike[str], *, holds_checkpoints: bool = False) -> None:
@@ -725,7 +753,9 @@ class LearnerCallback:
         # steps are spread over the part of the schedule that was left when it began, which is the
         # part after `late_steps`.
         is_by_count = self._ends_at_limit and self._follows_count
-        if count and is_by_count and (num_left := count.limit - count.late_steps) > 0:
+        if self._leased is not None and self._sets_length:
+            self.fleet_steps = self._leased.position
+        elif count and is_by_count and (num_left := count.limit - count.late_steps) > 0:
             self.fleet_steps = count.late_steps + count.step * num_left / count.limit
         for schedule, period in self._schedules:
             # With a token budget, the run's length in steps is an estimate that keeps changing.
@@ -757,8 +787,10 @@ def _classify_source(loader: object) -> Data:
     return Data.LATEST if count.per_step else Data.EARLIER
 
 
-def _classify_feed(feed: Feed) -> Data:
+def _classify_feed(feed: Feed | LeasedFeed, recorded: Count | None) -> Data:
     """Like `_classify_source`. ``COUNTED`` data has resumed without a comparison of its samples."""
+    if isinstance(feed, LeasedFeed):
+        return feed.classify(recorded)
     if feed.batches.is_verified:
         return Data.LATEST if feed.batches.is_latest else Data.EARLIER
     return Data.COUNTED if feed.batches.is_resumed else Data.NEW

@@ -1,10 +1,10 @@
 """Runs a Hugging Face ``Trainer`` as a learner. Needs the extra `huggingface`.
 
-The Trainer creates its loader and plans its epochs before the callback can join the run, and only
-the join tells which *shard* of the data is this learner's. With ``split_data``, the Trainer
-therefore plans with shard 0, which is as long as any other, and that loader is changed in place
-after the join. If the run *leases* its data instead, the leader assigns the samples as training
-goes on. A script's own ``FleetBatchSampler`` chooses the learner's samples in both modes.
+The Trainer's batches come from a `LeasedFeed`, which divides its data among the sites.
+
+A run with ``data_mode = shards`` gives each learner a fixed *shard* instead, which only the join
+tells. With ``split_data``, the Trainer plans its epochs with shard 0, which is as long as any
+other, and that loader is changed in place after the join.
 
 After a restart, the run's record of the Trainer's step, epoch and batch (a `Count`) replaces the
 Trainer's *own* count, and the learner skips the trained batches in place of the Trainer.
@@ -24,7 +24,7 @@ import functools
 import inspect
 import logging
 import math
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 from accelerate.data_loader import DataLoaderDispatcher
@@ -37,10 +37,15 @@ from learner_client.checkpoint.schedulers import plain_scheduler
 from learner_client.core.trainer_count import Count
 from learner_client.data.loaders.inspection import follows_local_step, length_of, swap_attributes
 from learner_client.integrations.callback import LearnerCallback
-from learner_client.integrations.huggingface_loop import TrainerLoop
+from learner_client.integrations.huggingface_loop import (
+    LeasedLoop,
+    TrainerLoop,
+    find_sampler,
+    unwrap_loader,
+)
 from learner_client.integrations.huggingface_step import StepMeter
-from learner_client.integrations.leasing import LeasedEpochs, find_sampler, make_sampler_like
-from learner_client.integrations.loading import FleetBatchSampler, ShardedStream
+from learner_client.integrations.leasing import LeasedFeed, Limits
+from learner_client.integrations.loading import ShardedStream
 from learner_client.integrations.schedule import Span, can_follow, span_of
 from learner_client.integrations.splitting import share_of
 from learner_client.integrations.tokens import CountTokens
@@ -120,11 +125,6 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
         sampler = find_sampler(loader)
         if sampler is not None and type(loader) is DataLoaderDispatcher:
             raise _conflict("each rank reads its own FleetBatchSampler; set dispatch_batches=False")
-        if self.split_data and self._make_shard_loader is None and sampler is None:
-            raise _conflict(
-                "split_data needs the callback before training starts; pass it to the Trainer's "
-                "constructor, or use `with diloco.added_to(trainer)` instead of add_callback"
-            )
         is_resumed = state.global_step > 0
         data = loader.dataset
         # Accelerate wraps the dataset when each rank reads its own batches.
@@ -133,21 +133,13 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
             raise _conflict("a ShardedStream skips what was trained; set ignore_data_skip=True")
         self.tokenizer = kwargs.get("processing_class")
         self._join_with(kwargs["model"], kwargs["optimizer"], is_resumed=is_resumed)
-        self._leased: FleetBatchSampler | None = None
-        num_batches = length_of(loader)
-        self._epoch_steps = math.ceil(num_batches / args.gradient_accumulation_steps)
-        if self.learner.settings.data_mode == "leases":
-            self._leased = sampler or self._lease_whole_data(loader)
-            self._draw_from(LeasedEpochs(self._leased, num_batches), loader)
-        elif sampler is not None:
-            self._draw_from(sampler, loader)
-        else:
-            self._take_shard(loader, has_own_order=is_stream or args.data_seed is not None)
+        self._choose_data(loader, has_own_order=is_stream or args.data_seed is not None)
         is_run_new = not (self.learner.global_step or self.learner.local_step)
-        if sampler is not None and is_resumed and is_run_new:
+        is_unindexed = self._leased is not None and not length_of(loader)
+        if (sampler is not None or is_unindexed) and is_resumed and is_run_new:
             self._trainer_record.warn(
                 Reason.DATA_NOT_RESUMED,
-                f"the Trainer continues at step {state.global_step:,}, but its sampler begins at "
+                f"the Trainer continues at step {state.global_step:,}, but its data begins at "
                 "the first sample, because only a run records its position; continue the earlier "
                 "run, or branch from it",
             )
@@ -167,22 +159,13 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
         """At the first step, restores ``ignore_data_skip`` and the checkpoint's random state."""
         self._until_first_step.close()
 
-    def on_substep_end(
-        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
-    ) -> None:
-        """Counts the leased samples of an accumulated batch."""
-        if self._leased is not None:
-            self.learner.record_samples(self._leased._count_trained())
-
     def on_step_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> None:
         """Ends the inner step. Stops training if the run is complete or the learner is draining."""
         num_tokens = self._meter.take_tokens()
         loss = self._meter.take_loss()
-        if self._leased is not None:
-            self.learner.record_samples(self._leased._count_trained())
-        elif self._epoch_steps:  # It is 0 for a loader without a length.
+        if self._epoch_steps and self.learner.settings.data_mode == "shards":
             self.learner.record_epochs((self.learner.local_step + 1) / self._epoch_steps)
         if self.end_step(num_tokens, loss, is_last=state.global_step >= state.max_steps):
             # Do what the Trainer does at max_steps.
@@ -192,6 +175,8 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
             # The Trainer evaluates before it saves, and SIGTERM leaves no time for both.
             if is_due and self.learner.status.detail != "SIGTERM":
                 control.should_evaluate = True
+        if self._leased is not None:
+            self._loop.after_step()
 
     def on_log(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
@@ -254,47 +239,56 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
             # Our sampler splits the data itself, so its indices are those of the whole data set.
             return loader if find_sampler(loader) is None else make_loader()
 
-        num_learners = functools.cache(self.fetch_num_learners)
+        @functools.cache
+        def num_learners() -> int:
+            return self._fetch_before_join(
+                lambda x: x.num_learners if x.data_mode == "shards" else 1
+            )
+
         trainer.get_train_dataloader = make_first_loader
         self._make_shard_loader = make_shard_loader
 
-    def _take_shard(self, loader: Any, *, has_own_order: bool) -> None:
-        """Points the loader at this learner's shard, or warns if all learners may read alike."""
-        num_learners = self.learner.settings.num_learners
-        if self._make_shard_loader is not None:
-            _overwrite_loader(loader, self._make_shard_loader(self.learner.shard, num_learners))
-        elif num_learners > 1 and not has_own_order:
-            _LOG.warning(
-                "Trainers with the same data and seed train on the same batches; pass "
-                "split_data=True, or give each learner data of its own"
+    def _choose_data(self, loader: Any, *, has_own_order: bool) -> None:
+        """Leases the Trainer's data, or else points its loader at this learner's shard."""
+        trainer = _calling_trainer()
+        args = trainer.args
+        run = self.learner.settings
+        num_batches = length_of(loader)
+        self._epoch_steps = math.ceil(num_batches / args.gradient_accumulation_steps)
+        if self._can_lease(whole := unwrap_loader(loader)):
+            limits = Limits(trainer.state.max_steps, follows_batch=args.max_steps < 0)
+            self._leased = LeasedFeed(self.learner, limits, args.gradient_accumulation_steps)
+            self.while_joined.callback(self._leased.close)
+            self._leased.read(whole, num_batches, args.data_seed)
+        elif (sampler := find_sampler(loader)) is not None:  # Accelerate may have divided it again.
+            inner = getattr(loader, "base_dataloader", loader)
+            self.while_joined.enter_context(swap_attributes(inner, batch_sampler=sampler))
+        elif run.data_mode == "leases":
+            return
+        elif self._make_shard_loader is not None:
+            _overwrite_loader(loader, self._make_shard_loader(self.learner.shard, run.num_learners))
+        elif self.split_data:
+            self.leave()
+            raise _conflict(
+                "split_data needs the callback before training starts; pass it to the Trainer's "
+                "constructor, or use `with diloco.added_to(trainer)` instead of add_callback"
             )
-
-    def _lease_whole_data(self, loader: Any) -> FleetBatchSampler:
-        """Points the loader of one share at the whole data set, and returns a sampler for that."""
-        with contextlib.ExitStack() as on_failure:
-            on_failure.callback(self.leave)
-            if self._make_shard_loader is None:
-                raise _conflict(
-                    "the run leases one data set to all learners; pass split_data=True and leave "
-                    "DILOCO_SPLIT_DATA unset, give the Trainer a loader whose batch_sampler is "
-                    "FleetBatchSampler(callback, ...), or serve data_mode = shards"
-                )
-            whole = self._make_shard_loader(0, 1)  # The only shard of one is all the data.
-            sampler = make_sampler_like(self.learner, whole)
-            on_failure.pop_all()
-        _overwrite_loader(loader, whole)
-        return sampler
-
-    def _draw_from(self, batches: Iterable[list[int]], loader: Any) -> None:
-        """Replaces the loader's batch sampler, which Accelerate may divide among the ranks."""
-        inner = getattr(loader, "base_dataloader", loader)
-        self.while_joined.enter_context(swap_attributes(inner, batch_sampler=batches))
+        elif run.num_learners > 1 and not has_own_order:
+            _LOG.warning(
+                "with data_mode = shards, Trainers with the same data and seed train on the same "
+                "batches; pass split_data=True, or give each learner data of its own"
+            )
 
     def _continue_trainer(self, loader: Any, scheduler: Any, span: Span | None) -> Count:
         """Moves the Trainer and its data to the recorded position, and returns its count."""
         trainer = _calling_trainer()
         args = trainer.args
-        self._loop = loop = TrainerLoop(trainer, loader)
+        leased = self._leased
+        loop = TrainerLoop(trainer, loader)
+        if leased is not None:
+            loop = LeasedLoop(trainer, loader, leased, self._advance_schedules)
+            self.while_joined.enter_context(wrap_method(trainer, "_run_epoch", loop.run_epochs))
+        self._loop = loop
         self._until_first_step = self.while_joined.enter_context(contextlib.ExitStack())
         self.while_joined.enter_context(wrap_method(trainer, "get_batch_samples", loop.fetch))
         own = loop.read_count()
@@ -302,7 +296,7 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
         # turned that off. This library's sources resume by themselves, and so do leases.
         if not args.ignore_data_skip:
             # The source is None on a rank that gets its batches from rank 0.
-            if loop.source is not None and not follows_local_step(loader):
+            if leased is None and loop.source is not None and not follows_local_step(loader):
                 start = own.epoch * length_of(loop.source) + own.batch * loop.batches_per_fetch
                 loop.feed = self._open_feed(
                     loop.source,
@@ -315,7 +309,7 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
                 self._restore_random_state_later(trainer)
         count = self._continue_count(
             own,
-            loop.feed,
+            leased or loop.feed,
             counts_epochs=args.max_steps < 0,
             lengths=[span.length] if span else [],
             schedulers=[scheduler],
@@ -327,7 +321,7 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
         # The Trainer's loop begins at its checkpoint's epoch. If the run was set back to an earlier
         # one, the loop lacks the epochs in between.
         first_epoch = count.epoch if self._has_gone_back else own.epoch
-        if first_epoch < own.epoch:
+        if first_epoch < own.epoch and leased is None:
             self.while_joined.enter_context(loop.add_epochs(own.epoch - first_epoch))
         if loop.feed is not None:
             # The feed shortens the Trainer's first epoch by the batches that are done. It may take

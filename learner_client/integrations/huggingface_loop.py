@@ -10,16 +10,54 @@ epoch. A `Count` holds these counters with the step and the step limit.
 from __future__ import annotations
 
 import contextlib
+import copy
+import sys
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from typing import Any
 
-from accelerate.data_loader import DataLoaderDispatcher
+from accelerate.data_loader import BatchSamplerShard, DataLoaderDispatcher, IterableDatasetShard
+from accelerate.utils import send_to_device
+from torch.utils.data import BatchSampler
 
 from learner_client.core.trainer_count import Count
 from learner_client.data.loaders import inspection
+from learner_client.data.probing import with_sampler
 from learner_client.integrations.feed import Feed
+from learner_client.integrations.leasing import LeasedFeed
+from learner_client.integrations.loading import FleetBatchSampler, is_fleet_sampler
 from learner_client.integrations.unchanged import wrap_method
+
+
+def find_sampler(loader: Any) -> FleetBatchSampler | None:
+    """Returns the script's own sampler, whether or not Accelerate has prepared the loader."""
+    batches = getattr(loader, "batch_sampler", None)
+    if isinstance(batches, BatchSamplerShard):
+        batches = batches.batch_sampler
+    return batches if is_fleet_sampler(batches) else None
+
+
+def unwrap_loader(loader: Any) -> Any:
+    """Returns a loader of all the data, in batches for one rank, from Accelerate's of one part.
+
+    The leases deal the data to the ranks instead, so their number may differ and change.
+    """
+    if (inner := getattr(loader, "base_dataloader", None)) is None:
+        return loader
+    data = inner.dataset.dataset if type(inner.dataset) is IterableDatasetShard else inner.dataset
+    batches = inner.sampler if inner.batch_sampler is None else inner.batch_sampler
+    num_parts = 1
+    if type(loader) is DataLoaderDispatcher and loader.split_batches:
+        num_parts = loader.state.num_processes
+    elif isinstance(batches, BatchSamplerShard):
+        is_plain = type(batches.batch_sampler) is BatchSampler
+        if is_plain or find_sampler(loader) or not batches.split_batches:
+            num_parts = batches.num_processes if batches.split_batches else 1
+            batches = batches.batch_sampler
+    if num_parts > 1 and type(batches) is BatchSampler:
+        batches = copy.copy(batches)
+        batches.batch_size //= num_parts
+    return with_sampler(inner, batches, dataset=data)
 
 
 class TrainerLoop:
@@ -103,6 +141,9 @@ class TrainerLoop:
             totals={"tokens": int(self._trainer.state.num_input_tokens_seen)},
         )
 
+    def after_step(self) -> None:
+        """Called once the inner step has ended."""
+
     def _correct_epoch(self, count: Count) -> None:
         """Corrects the Trainer's epoch, which it computes from the variables of its own loops."""
         if self._is_resumed:
@@ -139,3 +180,74 @@ class TrainerLoop:
         self._batches = iterator if self.feed is None else iter(self.feed)
         if self._is_resumed and hasattr(self._loader, "set_epoch"):
             self._loader.set_epoch(self._epoch)
+
+
+class LeasedLoop(TrainerLoop):
+    """Runs the Trainer's epochs over leased batches, of which it cannot plan the number.
+
+    Args:
+        trainer: as for `TrainerLoop`.
+        loader: likewise.
+        leased: gives the batches.
+        on_epoch: called before an epoch's first step.
+    """
+
+    def __init__(
+        self, trainer: Any, loader: Any, leased: LeasedFeed, on_epoch: Callable[[], None]
+    ) -> None:
+        super().__init__(trainer, loader)
+        self._leased = leased
+        self._on_epoch = on_epoch
+        self._limit = trainer.state.max_steps
+        self._epoch_steps = self.read_count().epoch_steps
+
+    def run_epochs(self, run_epoch: Callable[..., None], **arguments: Any) -> None:
+        """Wraps the Trainer's method that runs one epoch, and runs all that are left."""
+        trainer = self._trainer
+        leased = self._leased
+        self._planned_batches = arguments["steps_in_epoch"]
+        arguments |= {"train_dataloader": leased, "num_update_steps_per_epoch": sys.maxsize}
+        while not self._is_complete:
+            if leased.begin_epoch():
+                self._batch = 0
+                self._on_epoch()
+                self.after_step()
+                run_epoch(**arguments | {"epoch": leased.epoch})
+                arguments["resume_from_checkpoint"] = None
+            if trainer.control.should_training_stop or leased.is_complete or leased.is_stopped:
+                break
+            begin = trainer.callback_handler.on_epoch_begin
+            trainer.control = begin(trainer.args, trainer.state, trainer.control)
+        trainer.control.should_training_stop = True
+
+    def fetch(self, get_batch_samples: Callable[..., Any], iterator: Any, *args: Any) -> Any:
+        """See `TrainerLoop`. A short step is followed by the rest of its batches."""
+        trainer = self._trainer
+        num_batches, device = args
+        # The Trainer steps whenever its own count of batches reaches either of these numbers.
+        num_batches -= self._batch % num_batches
+        if self._batch < self._planned_batches:
+            num_batches = min(num_batches, self._planned_batches - self._batch)
+        non_blocking = trainer.accelerator.non_blocking
+        on_device = (send_to_device(x, device, non_blocking) for x in iterator)
+        batches, num_items = get_batch_samples(on_device, num_batches, device)
+        self._batch += len(batches)
+        trainer.control.should_epoch_stop |= not batches
+        if self._leased.sets_length:  # It must not stop while the fleet has samples left.
+            trainer.state.max_steps = max(self._limit, trainer.state.global_step + 2)
+        return batches, num_items
+
+    def update_place(self, count: Count) -> Count:
+        """Returns the count with the tokens after the current step. The feed adds its place."""
+        return replace(count, totals={"tokens": int(self._trainer.state.num_input_tokens_seen)})
+
+    def after_step(self) -> None:
+        """Gives the Trainer the fleet's epoch, and ends that if it is over."""
+        leased = self._leased
+        state = self._trainer.state
+        state.max_steps = self._limit
+        if leased.sets_length and self._epoch_steps:
+            state.epoch = leased.position / self._epoch_steps
+        else:
+            state.epoch = leased.epoch + min(leased.num_batches / self._planned_batches, 1)
+        self._trainer.control.should_epoch_stop |= leased.is_epoch_over

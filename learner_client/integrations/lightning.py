@@ -2,8 +2,9 @@
 
 The run records the trainer's step, epoch and batch (a `Count`) with the position of its data. After
 a restart, that *recorded* count replaces the trainer's *own*, which is 0 or comes from Lightning's
-checkpoint. The loop reads its loader through a `Feed`, by which the learner follows the position.
-The *published* parameters are the run's merged model.
+checkpoint. The loop reads its loader through a `LeasedFeed`, which divides it among the sites, or
+else through a `Feed`, by which the learner follows the position. The *published* parameters are the
+run's merged model.
 
 To *join* is to register with the run's leader. A learner is *draining* once it is told to stop
 before the run's end. A *restored* run was set back to a snapshot, perhaps to before Lightning's
@@ -31,9 +32,9 @@ from learner_client import Island
 from learner_client.core.trainer_count import Count
 from learner_client.integrations.callback import LearnerCallback
 from learner_client.integrations.feed import Feed
+from learner_client.integrations.leasing import LeasedFeed
 from learner_client.integrations.lightning_loop import FitLoop
-from learner_client.integrations.loading import FleetBatchSampler, is_fleet_sampler
-from learner_client.integrations.schedule import Span, can_follow, move, span_of
+from learner_client.integrations.schedule import FleetSchedule, Span, can_follow, move, span_of
 from learner_client.integrations.splitting import loader_of_share
 from learner_client.integrations.tokens import CountTokens, choose_count
 from learner_client.integrations.unchanged import own_folder_name
@@ -60,7 +61,6 @@ class DilocoCallback(LearnerCallback, Callback):
     """
 
     _package: ClassVar[str] = "lightning.pytorch"
-    _num_samples: int
 
     def __init__(
         self,
@@ -108,10 +108,9 @@ class DilocoCallback(LearnerCallback, Callback):
         self._restore_optimizers: Callable[[], None] | None = None
         if is_replaced and (inner_state := self._inner_state):
             self._restore_optimizers = partial(inner_state.restore, inner_state.capture())
-        self._loop = FitLoop(
-            trainer, self._import("utilities").CombinedLoader, self._trainer_record.warn
-        )
-        if self.split_data:
+        combine = self._import("utilities").CombinedLoader
+        self._loop = FitLoop(trainer, combine, self._trainer_record.warn, self._can_lease)
+        if self.split_data and self.learner.settings.data_mode == "shards":
             self._split_loaders_of(trainer)
         self._feed: Feed | None = None
         self._is_training = False
@@ -137,6 +136,8 @@ class DilocoCallback(LearnerCallback, Callback):
         for config, phases, period in schedules:
             if config.interval == "step":
                 self._drive_and_warn(config.scheduler, phases, period=period)
+            elif self._leased is not None and self._sets_length:
+                self._follow_epochs(config, self._leased)
             elif self.run_steps and self.stretch_schedule and phases and phases.length:
                 # Epochs differ between learners and may never end, so divide the run evenly.
                 even = Span(phases.length)
@@ -145,7 +146,11 @@ class DilocoCallback(LearnerCallback, Callback):
                 # Lightning goes on stepping this one, but the record has changed the epoch.
                 move(config.scheduler, trainer.current_epoch // config.frequency)
         self._continue_plateaus(_schedulers_of(trainer), own)
-        if self.is_script_unchanged and trainer.max_epochs == -1 and not self.run_steps:
+        if (
+            self.is_script_unchanged
+            and trainer.max_epochs == -1
+            and not (self.run_steps or own.limit)
+        ):
             self._trainer_record.warn(
                 Reason.TRAINER_LENGTH,
                 "neither the trainer nor the run has a length, so it trains until it is stopped; "
@@ -159,10 +164,20 @@ class DilocoCallback(LearnerCallback, Callback):
         """Counts the batch. Stops the trainer if the run is complete or the learner is draining."""
         if self._feed is not None:
             self._feed.on_trained(1)
-        if self.learner.settings.data_mode == "leases":
-            self._count_leased(trainer, batch)
-        if batch is None:  # Lightning skipped this batch.
-            return
+        if batch is not None:  # Or else Lightning has skipped it.
+            self._count_batch(trainer, pl_module, outputs, batch)
+        if (leased := self._leased) is not None and not (
+            trainer.should_stop or _is_at_limit(trainer, leased)
+        ):
+            leased.settle()
+            if leased.is_complete or leased.is_stopped:
+                _stop(trainer)
+        if leased is not None:
+            self._loop.set_epoch_over(is_over=leased.is_epoch_over or leased.is_last_batch)
+
+    def _count_batch(
+        self, trainer: Trainer, pl_module: LightningModule, outputs: Any, batch: Any
+    ) -> None:
         self._num_tokens += self._count_tokens(batch)
         if isinstance(outputs, Mapping) and (loss := outputs.get("loss")) is not None:
             # Undo Lightning's division for gradient accumulation.
@@ -171,10 +186,11 @@ class DilocoCallback(LearnerCallback, Callback):
             return
         mean = torch.stack(self._losses).mean() if self._losses else None
         # Report the passes over the data. An epoch is one only at the default limit of 1.0 (100 %).
-        if trainer.limit_train_batches == 1 and 1 < trainer.num_training_batches < math.inf:
+        is_whole = trainer.limit_train_batches == 1 and self._leased is None
+        if is_whole and 1 < trainer.num_training_batches < math.inf:
             epoch_steps = math.ceil(trainer.num_training_batches / trainer.accumulate_grad_batches)
             self.learner.record_epochs((self.learner.local_step + 1) / epoch_steps)
-        if self.end_step(self._num_tokens, mean, self._num_samples, is_last=_is_at_limit(trainer)):
+        if self.end_step(self._num_tokens, mean, is_last=_is_at_limit(trainer, self._leased)):
             _stop(trainer)
         if trainer.loggers:
             # Lightning would copy plain numbers to the device, and wait for it.
@@ -184,12 +200,7 @@ class DilocoCallback(LearnerCallback, Callback):
         self._begin_step(trainer)
 
     def on_train_epoch_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Returns unread leased samples, and stops the trainer if the run ended between steps."""
-        # An endless sampler's epoch ends at `limit_train_batches`, and Lightning then drops the
-        # batches that it has read ahead.
-        is_leased = self.learner.settings.data_mode == "leases"
-        if is_leased and not self._num_samples and self._list_samplers(trainer):
-            self.learner.data.take_back()
+        """Stops the trainer if the run has ended between steps."""
         if self.learner.finished or self.learner.draining:
             self.learner.adopt_published()
             _stop(trainer)
@@ -209,6 +220,9 @@ class DilocoCallback(LearnerCallback, Callback):
         if not self._is_training and self._is_discarded(step := self._loop.num_steps):
             raise self._leave_for_discarded(step)
         self._end_stage()
+        weights = self.learner._weights
+        if weights is not None and weights.have_changed():  # As by a callback that averages them.
+            self._trainer_record.ending.on_changed()
         self.leave()
         self._mark_weight_folders(trainer)
         if trainer.received_sigterm:
@@ -229,19 +243,11 @@ class DilocoCallback(LearnerCallback, Callback):
         """Returns a module of the package that the trainer comes from."""
         return importlib.import_module(f"{self._package}.{name}")
 
-    def _list_samplers(self, trainer: Trainer) -> list[FleetBatchSampler]:
-        """Returns the sampler of each training loader that has one of ours."""
-        loaders = self._import("utilities").CombinedLoader(trainer.train_dataloader).flattened
-        return list(filter(is_fleet_sampler, (getattr(x, "batch_sampler", None) for x in loaders)))
-
-    def _count_leased(self, trainer: Trainer, batch: Any) -> None:
-        """Adds a batch's leased samples, as our sampler or the script counts them, or its rows."""
-        if samplers := self._list_samplers(trainer):
-            self._num_samples += sum(sampler._count_trained() for sampler in samplers)
-        elif (recorded := self.learner._num_samples) is not None:
-            self._num_samples = recorded  # The step's total of `record_samples`.
-        elif batch is not None:
-            self._num_samples += extract_batch_size(batch)
+    def _follow_epochs(self, config: Any, leased: LeasedFeed) -> None:
+        """Moves a scheduler with the fleet's epochs, of which this site may miss some."""
+        schedule = FleetSchedule(config.scheduler, None, 0, driver=self._driver, is_restored=True)
+        self.while_joined.callback(schedule.release)
+        self.follow_progress(lambda _: schedule.follow(leased.epoch // config.frequency))
 
     def _mark_weight_folders(self, trainer: Trainer) -> None:
         """Marks the folders with weights unless those are final."""
@@ -273,14 +279,7 @@ class DilocoCallback(LearnerCallback, Callback):
         process = strategy.process_dataloader
 
         def split(loader: object) -> object:
-            is_split = is_fleet_sampler(getattr(loader, "batch_sampler", None))
-            if trainer.training and not is_split:
-                if learner.settings.data_mode == "leases":
-                    raise UsageError(
-                        Reason.CONFIG_CONFLICT,
-                        "split_data needs fixed data shards; serve data_mode = shards, or give the "
-                        "loader batch_sampler=FleetBatchSampler(callback, ...)",
-                    )
+            if trainer.training:
                 loader = loader_of_share(loader, learner.shard, learner.settings.num_learners)
             return process(loader)
 
@@ -302,11 +301,14 @@ class DilocoCallback(LearnerCallback, Callback):
         counts_epochs = own.limit != trainer.max_steps
         if recorded is not None:
             loop.restore_dataset_epoch(recorded)
-        if not is_reloaded:
+        if loop.is_leased:
+            self._leased = LeasedFeed(self.learner, loop.read_limits(), own.step_batches)
+            self.while_joined.callback(self._leased.close)
+        if loop.is_leased or not is_reloaded:
             self._feed_loop(trainer, is_anew=recorded is None and own.step > 0)
         count = self._continue_count(
             own,
-            self._feed,
+            self._feed if is_reloaded else self._leased or self._feed,
             counts_epochs=counts_epochs,
             lengths=lengths,
             schedulers=_schedulers_of(trainer),
@@ -323,6 +325,8 @@ class DilocoCallback(LearnerCallback, Callback):
         is_from_record = bool(count.totals) or count.step != own.step
         if is_from_record:
             loop.move_to(count)
+        if self._leased is not None:
+            self.while_joined.enter_context(loop.lease_from(self._leased, self._advance_schedules))
         if count.is_complete:
             _stop(trainer)
         elif is_reloaded:  # The script may choose the data by the epoch, which is known only now.
@@ -346,7 +350,9 @@ class DilocoCallback(LearnerCallback, Callback):
         if self._feed is not None:
             self._feed.batches.close()
             self._feed = None
-        if self.learner.settings.data_mode == "shards" and (loader := loop.loader) is not None:
+        if self._leased is not None:
+            self._leased.read(loop.loader, loop.read_count().epoch_batches)
+        elif (loader := loop.loader) is not None:
             self._feed = self._open_feed(
                 loader,
                 batches_per_step=trainer.accumulate_grad_batches,
@@ -375,7 +381,6 @@ class DilocoCallback(LearnerCallback, Callback):
     def _begin_step(self, trainer: Trainer) -> None:
         self._step_began_at: int = trainer.global_step
         self._num_tokens: int | torch.Tensor = 0
-        self._num_samples = 0
         self._losses: list[torch.Tensor] = []
 
     def _list_schedules(
@@ -399,8 +404,10 @@ def _schedulers_of(trainer: Trainer) -> list[Any]:
     return [config.scheduler for config in trainer.lr_scheduler_configs]
 
 
-def _is_at_limit(trainer: Trainer) -> bool:
+def _is_at_limit(trainer: Trainer, leased: LeasedFeed | None) -> bool:
     """Whether ``max_steps`` or ``max_epochs`` make this batch the last."""
+    if leased is not None and leased.sets_length:
+        return False
     ends_last_epoch = trainer.is_last_batch and trainer.current_epoch + 1 == trainer.max_epochs
     return bool(ends_last_epoch or 0 <= trainer.max_steps <= trainer.global_step)
 

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import contextlib
 import math
+import sys
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from types import SimpleNamespace
@@ -20,6 +21,7 @@ from learner_client.core.trainer_count import Count
 from learner_client.data.cursor import epoch_of, set_epoch
 from learner_client.data.loaders import inspection
 from learner_client.integrations.feed import Feed
+from learner_client.integrations.leasing import LeasedFeed, Limits
 from learner_client.integrations.unchanged import wrap_method
 from learner_client.private_names import Warn, has_names
 
@@ -35,6 +37,8 @@ _NAMES: Final = (
     "fit_loop.setup_data",
     "fit_loop.epoch_loop._batches_that_stepped",
     "fit_loop.epoch_loop._num_ready_batches_reached",
+    "fit_loop.epoch_loop._should_check_val_epoch",
+    "fit_loop.epoch_loop._should_check_val_fx",
     "fit_loop.epoch_loop.automatic_optimization.optim_progress.optimizer.step",
     "fit_loop.epoch_loop.batch_progress.current.increment_by",
     "fit_loop.epoch_loop.manual_optimization.optim_step_progress",
@@ -52,6 +56,7 @@ class FitLoop:
         trainer: the trainer.
         combine: the ``CombinedLoader`` of its package.
         warn: raises a warning in the run.
+        can_lease: whether the leases position a loader, in place of its saved state.
 
     Attributes:
         is_movable: whether this release of Lightning has all of `_NAMES`. If not, only
@@ -59,7 +64,14 @@ class FitLoop:
         has_restored_loader: whether Lightning's checkpoint has given a loader its state.
     """
 
-    def __init__(self, trainer: Any, combine: Callable[[Any], object], warn: Warn) -> None:
+    def __init__(
+        self,
+        trainer: Any,
+        combine: Callable[[Any], object],
+        warn: Warn,
+        can_lease: Callable[[object], bool],
+    ) -> None:
+        self._can_lease = can_lease
         owners = SimpleNamespace(fit_loop=trainer.fit_loop, CombinedLoader=combine([range(1)]))
         without = "a restarted trainer continues its steps and data only from its own checkpoint"
         self.is_movable = has_names(owners, _NAMES, "lightning", without=without, warn=warn)
@@ -94,6 +106,8 @@ class FitLoop:
 
     def _hide_batches(self, load_states: Callable[[], None], stack: contextlib.ExitStack) -> None:
         """Lets Lightning load the loaders' states, and then hides them until ``stack`` closes."""
+        if self.is_leased:
+            self._fit_loop._combined_loader_states_to_load = []
         self.has_restored_loader = bool(self._fit_loop._combined_loader_states_to_load)
         load_states()
         combined = self._fit_loop._combined_loader
@@ -116,10 +130,17 @@ class FitLoop:
     # -- data ------------------------------------------------------------------------------
 
     @property
+    def is_leased(self) -> bool:
+        """Whether the leases choose the batches. A trainer that overfits a few keeps those."""
+        parts = self._fit_loop._combined_loader.flattened
+        return all(map(self._can_lease, parts)) and not self._trainer.overfit_batches
+
+    @property
     def loader(self) -> Any:
         """The training data as one iterable; None if it keeps its position by itself."""
         parts = self._fit_loop._combined_loader.flattened
-        if self.has_restored_loader or any(map(inspection.follows_local_step, parts)):
+        is_positioned = self.has_restored_loader or any(map(inspection.follows_local_step, parts))
+        if is_positioned and not self.is_leased:
             return None
         is_single = parts[0] is self._trainer.train_dataloader
         return parts[0] if is_single else SeveralLoaders(self._fit_loop)
@@ -144,6 +165,70 @@ class FitLoop:
         self._fit_loop._data_fetcher.setup(iter(combined))
         self._fit_loop._data_fetcher.iterator = None  # Makes `_start_epoch` start it.
 
+    @contextlib.contextmanager
+    def lease_from(self, feed: LeasedFeed, on_epoch: Callable[[], None]) -> Iterator[None]:
+        """Lets a feed end the epochs, and calls ``on_epoch`` before the first batch of each."""
+        epoch_loop = self._epoch_loop
+        max_steps = epoch_loop.max_steps
+        with (
+            wrap_method(epoch_loop, "on_run_start", self._start_leased, feed, on_epoch),
+            wrap_method(epoch_loop, "_should_check_val_fx", self._should_validate),
+            wrap_method(
+                epoch_loop, "_num_ready_batches_reached", lambda _: self._trainer.is_last_batch
+            ),
+        ):
+            try:
+                self._lift_limit(feed)
+                yield
+            finally:
+                epoch_loop.max_steps = max_steps
+
+    def _start_leased(
+        self, _: object, feed: LeasedFeed, on_epoch: Callable[[], None], fetcher: Any
+    ) -> None:
+        """Begins the next epoch that has a batch for this site, or ends the fit loop."""
+        while not feed.begin_epoch():
+            if feed.is_complete or feed.is_stopped:
+                raise StopIteration
+            self._move_to_epoch(feed.epoch)
+            self._fit_loop.on_advance_start()
+        on_epoch()
+        if (current := self._fit_loop._data_fetcher) is not fetcher:  # A loader was reloaded.
+            self._fit_loop._data_fetcher = fetcher
+            current.teardown()
+
+        def number_batches() -> Iterator[Any]:
+            for batch in feed:
+                fetcher.length = fetcher.fetched + 1 if feed.is_last_batch else sys.maxsize
+                self._lift_limit(feed)
+                yield batch, fetcher.fetched, 0
+
+        self._epoch_loop.batch_progress.current.reset()
+        self._epoch_loop.batch_progress.current.increment_by(feed.num_batches)
+        fetcher.fetched = feed.num_batches
+        fetcher.done = False
+        fetcher.iterator = number_batches()
+
+    def _lift_limit(self, feed: LeasedFeed) -> None:
+        """Keeps ``max_steps`` from stopping the loop while the fleet has samples left."""
+        trainer = self._trainer
+        if feed.sets_length and trainer.max_steps >= 0:
+            after_step = trainer.global_step + len(trainer.optimizers)
+            self._epoch_loop.max_steps = max(trainer.max_steps, after_step + 1)
+
+    def set_epoch_over(self, *, is_over: bool) -> None:
+        """Says whether the batch that was just trained has ended the epoch."""
+        self._epoch_loop.batch_progress.is_last_batch = is_over
+        self._fit_loop._data_fetcher.done = is_over
+
+    def _should_validate(self, is_due: Callable[[Any], bool], fetcher: Any) -> bool:
+        """Also validates after an epoch of which this site has trained only a part."""
+        trainer = self._trainer
+        num_batches = self._epoch_loop.batch_progress.current.ready
+        is_part = trainer.is_last_batch and num_batches != trainer.num_training_batches < math.inf
+        by_epochs = trainer.check_val_every_n_epoch and self._epoch_loop._should_check_val_epoch()
+        return bool(is_due(fetcher) or (is_part and by_epochs))
+
     def set_sampler_epoch(self, epoch: int) -> None:
         """Calls ``set_epoch`` on the samplers but not on the data set, as Lightning does."""
         for loader in self._fit_loop._combined_loader.flattened:
@@ -157,6 +242,12 @@ class FitLoop:
     def num_steps(self) -> int:
         """The inner steps so far. Lightning counts the steps of each optimizer."""
         return int(self._trainer.global_step) // max(len(self._trainer.optimizers), 1)
+
+    def read_limits(self) -> Limits:
+        """Returns the trainer's limits, in inner steps and in epochs."""
+        trainer = self._trainer
+        steps = max(trainer.max_steps, 0) // max(len(trainer.optimizers), 1)
+        return Limits(steps, max(trainer.max_epochs or 0, 0), follows_batch=not steps)
 
     def read_count(self) -> Count:
         """Returns the loop's limit and counters before its first batch."""
