@@ -146,6 +146,8 @@ class LeasedFeed:
         """The items in a step of the plan, which a restart on other ranks keeps."""
         self._counts: list[tuple[int, float]] = []
         """The local step and the fleet's position, at the first and the newest count."""
+        self._pace = 0.0
+        """The fleet's steps for each of this site's."""
 
     def read(self, loader: Any, epoch_batches: int, shuffle_seed: int | None = None) -> None:
         """Takes the loader of the next epochs, of which the trainer reads ``epoch_batches``."""
@@ -460,7 +462,7 @@ class LeasedFeed:
             self._counts[1:] = [(local_step, counted)]
         (first_at, first), (newest_at, newest) = self._counts[0], self._counts[-1]
         if newest_at > first_at:
-            num_since = min(local_step - newest_at, learner.settings.sync_interval)
-            counted += num_since * (newest - first) / (newest_at - first_at)
+            self._pace = (newest - first) / (newest_at - first_at)
+        counted += min(local_step - newest_at, learner.settings.sync_interval) * self._pace
         # The last step of an epoch must not have the rate of its end, which may be 0.
         self.position = min(max(self.position + own_steps, counted), self._last_step - 1)

@@ -44,8 +44,10 @@ def test_two_sites_share_the_scripts_passes_and_end_with_one_model(case, tmp_pat
     assert Counter(x for *_, samples in batches for x in samples) == Counter(expected)
     assert len({site for site, *_ in batches}) == 2
     alone = [0.01 * (1 - i / len(batches)) for i in range(len(batches))]
-    assert sorted((rate for _, rate, _ in batches), reverse=True) == pytest.approx(alone, abs=1e-3)
-    assert min(rate for _, rate, _ in batches) > 0
+    one_sync = 0.01 * 2 * 12 / (75 if data == "stream" else 100 / int(num_ranks))
+    rates = sorted((rate for _, rate, _ in batches), reverse=True)
+    assert rates == pytest.approx(alone, abs=one_sync)
+    assert 0 < rates[-1] < one_sync
     assert [weights for _, weights in final] == [final[0][1]] * 2 * int(num_ranks)
     assert len({str(weights) for _, weights in validated}) == (
         3 if case.endswith("stream 2") else 2
