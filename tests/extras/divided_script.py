@@ -1,6 +1,6 @@
 """An unchanged script of two epochs: ``divided_script.py LIBRARY DATA FOLDER``.
 
-The data is "common", "own" for each site, or a "stream", on which the script takes 75 steps instead.
+The data is "common", "own" for each site, or a "stream", on which it takes 75 steps instead.
 Each site writes down its batches with their rates, its validated weights and its last ones.
 """
 
