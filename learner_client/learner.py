@@ -73,10 +73,12 @@ class Learner(Participant):
         tokens_per_step: tokens (or samples) per optimizer step, over all accumulated batches, or a
             function that returns them after each step. Required with ``optimizer``.
         scheduler: one or several learning-rate schedulers, which the learner then steps, so that
-            all sites have the same rate. One that the loop steps itself continues after a restart.
+            all sites have the same rate. One that the loop steps itself continues after a restart,
+            and keeps the fleet's pace if the sites share the passes of ``batches``.
         scheduler_steps: the length of their schedule, which is spread over the run by ``progress``.
             It defaults to the length that they state, such as ``T_max``. Without a length, or in a
-            run without one, they are stepped once per global step.
+            run without one, they are stepped once per global step. If ``batches`` sets the run's
+            length, call it once, with ``epochs``.
         mode: ``fleet``, or ``local`` to train alone without a synchronizer or outer optimizer. The
             default is ``local`` unless an argument or a variable names a fleet, such as an address.
         settings: run settings for ``mode="local"``, such as ``total_global_steps``.

@@ -62,6 +62,10 @@ from learner_client.sync.carrier import DividedModel
 
 _LOG: Final = logging.getLogger("learner_client")
 _ALONE_LINE: Final = "diloco: training alone, without a fleet; `diloco run -- COMMAND` starts one"
+_NOTHING_LEFT_LINE: Final = (
+    "diloco: this script has trained nothing, because the run has already made the passes over its "
+    "data; to train more, raise its epochs or start a new run"
+)
 
 T = TypeVar("T")
 
@@ -83,7 +87,7 @@ class Participant(ABC):
     _entering_thread = 0
     _stepped_at = 0.0
     _has_checkpoints = _restores_itself = _has_adopted = _had_optimizer_state = False
-    _has_batches = False
+    _has_batches = _has_read_progress = False
     _have_all_ranks_batches = True
     """False in an island where some ranks do not call ``batches``, and so never see it end."""
     _stepping_thread: int | None = None
@@ -133,7 +137,7 @@ class Participant(ABC):
         self._same_batches = SameBatches(self._script)
         self._frozen_changes = FrozenChanges(self._script)
         self._own_schedule = OwnSchedule(
-            self._script, optimizers, lambda: self._step_and_progress[1]
+            self._script, optimizers, lambda: self._step_and_progress[1], lambda: self._passes
         )
         self._ending = Ending(options)
         self._optimizers = optimizers
@@ -145,9 +149,32 @@ class Participant(ABC):
     def _create_passes(self, fleet: Fleet) -> Passes:
         def follow_run() -> None:
             self._call("batches", lambda _: None)
+            self._check_schedule()
             self._follow_run()
 
-        return Passes(self._script, fleet, meet=self._meet, follow_run=follow_run)
+        def meet() -> Outcome | None:
+            outcome = self._meet()
+            self._own_schedule.num_calls += outcome is not Outcome.LEASED
+            return outcome
+
+        return Passes(self._script, fleet, meet=meet, follow_run=follow_run)
+
+    def _check_schedule(self) -> None:
+        """Raises ``CONFIG_CONFLICT`` if the rate follows a progress that this call spoils."""
+        is_computed = self._has_read_progress and self._own_schedule.is_rate_computed
+        if not (self._schedule.num_steps or is_computed):
+            return
+        if self._own_schedule.num_calls:
+            cause = "has ended with the first call of batches(); call it once, with epochs=N"
+        elif not self._view.progress.has_end:
+            cause = "has no end, because the loader has no length; give the run --total-tokens"
+        else:
+            return
+        raise UsageError(
+            Reason.CONFIG_CONFLICT,
+            f"the learning rate follows the run's progress, which {cause}, or let the loop step a "
+            "scheduler that the learner is not given",
+        )
 
     def _find_copies(self, copies: WeightCopies, saved: WeightCopies | None) -> None:
         """Lets updates, and the checkpoints' ``saved`` copies, reach state under unknown keys."""
@@ -442,6 +469,9 @@ class Participant(ABC):
         # Weights that the script has changed since, such as its best ones, are left alone.
         if has_length and not self._call("close", lambda _: weights and weights.have_changed()):
             self._passes.is_complete = self._meet(is_last=True) is not Outcome.STOPPED
+        has_made_passes = self._own_schedule.num_calls and not self._view.finished
+        if has_made_passes and not (self._meter.num_steps or self._rank or self._view.draining):
+            _LOG.warning(_NOTHING_LEFT_LINE)
 
     def _on_batch(self, batch: object) -> None:
         self._watchdog.on_iteration()
@@ -662,9 +692,13 @@ class Participant(ABC):
         In a branch with a schedule of its own, it counts from `branch_step`. A learner that is cut
         off estimates the fleet's tokens from its own, and ``batches`` waits once they are spent.
 
+        Without either, it is the trained share of the passes that ``batches`` has been asked for so
+        far. For several epochs, pass ``epochs`` to a single call.
+
         Raises:
-            UsageError: ``CONFIG_CONFLICT`` if the run has neither.
+            UsageError: ``CONFIG_CONFLICT`` if the run has no end, or its data has no length.
         """
+        self._has_read_progress = True
         view = self._view
         # The first call of ``batches`` may be about to give the run its length.
         is_pending = view.settings.epochs and not self._meter.num_steps
@@ -804,7 +838,11 @@ class Participant(ABC):
         if notes is not None:
             local_step, starts, places = notes
             own = self._rank % len(starts)
-            self._position.load_from_leader(local_step, EncodedPosition(starts[own], places[own]))
+            encoded = EncodedPosition(starts[own], places[own])
+            if local_step:
+                self._position.load_from_leader(local_step, encoded)
+            else:
+                self._own_schedule.on_peer(encoded)
 
     def __exit__(
         self,
@@ -876,7 +914,8 @@ class Participant(ABC):
             if self._session is not None:
                 self._session.close(reason, timeout_s)
                 has_ended = reason == SCRIPT_ENDED and not termination.is_requested()
-                self._ending.on_left(self._session, has_script_ended=has_ended)
+                has_met = has_ended and self._passes.is_complete
+                self._ending.on_left(self._session, has_script_ended=has_ended, has_met=has_met)
 
 
 def _check_workers(loader: object) -> None:

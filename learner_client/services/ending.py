@@ -39,8 +39,11 @@ class Ending:
         """Notes that a step or the script has changed the weights since they were adopted."""
         self._adopted = None
 
-    def on_left(self, session: Session, *, has_script_ended: bool) -> None:
-        """Judges the weights, and records and logs the result, once the learner has left."""
+    def on_left(self, session: Session, *, has_script_ended: bool, has_met: bool) -> None:
+        """Judges the weights, and records and logs the result, once the learner has left.
+
+        With ``has_met``, all sites have made the script's passes, which are the run's length.
+        """
         if self._has_left or self._options.is_local or not session.exchange.bases:
             return
         self._has_left = True
@@ -48,12 +51,12 @@ class Ending:
         term, global_step = max((x.term, x.global_step) for x in versions)
         self._saved = saved = SavedModel(
             learner_id=str(self._options.learner_id),
-            finality=self._judge(session),
+            finality=self._judge(session, has_met=has_met),
             term=term,
             global_step=global_step,
         )
         self._record(saved)
-        is_ambiguous = has_script_ended and not session.view.finished
+        is_ambiguous = has_script_ended and not (session.view.finished or has_met)
         # Under `async with`, the leave is still on its way, and many learners share the output.
         is_known = session.exchange.connection.farewell is not None or self._adopted is not None
         if is_ambiguous and is_known and _LOG.getEffectiveLevel() == logging.WARNING:
@@ -95,7 +98,7 @@ class Ending:
                 "%s may not hold the run's final model; see %s", path, saved.name_mark(path)
             )
 
-    def _judge(self, session: Session) -> Finality:
+    def _judge(self, session: Session, *, has_met: bool) -> Finality:
         if self._adopted is None:
             return Finality.OWN
         held = [version.global_step for _, version in sorted(self._adopted.items())]
@@ -111,7 +114,7 @@ class Ending:
         is_last = farewell.HasField("num_unfinished") and not farewell.num_unfinished
         may_commit = session.exchange.pushed_global_step > max(held)
         is_over = is_last and not may_commit and not session.view.settings.has_end
-        return Finality.FINAL if is_over else Finality.OPEN
+        return Finality.FINAL if is_over or has_met else Finality.OPEN
 
     def _record(self, saved: SavedModel) -> None:
         journal = self._options.journal

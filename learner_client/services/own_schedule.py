@@ -3,13 +3,15 @@
 A restarted script creates its schedulers anew, at their first rate. Their counts therefore go into
 the data position's record, which reaches both the checkpoints and the leader.
 
-1. `OwnSchedule.on_join` takes the record of the previous process.
+1. `OwnSchedule.on_join` takes the record of the previous process. A new site has a peer's.
 2. Just before the first optimizer step, the schedulers move to the recorded counts. No earlier
    moment would do: a script may create or restore a scheduler anywhere before that step.
 3. `OwnSchedule.on_step` renews the record. A loop with a constant rate has none.
 
 If the sites share the passes that the script has asked for, each takes only a part of the steps
-that it has planned. A scheduler that moves at every step is then kept at the fleet's steps.
+that it has planned. A scheduler that moves at every step is then kept at the fleet's steps. One
+that moves between the calls of ``batches`` needs no help: a restarted script repeats those calls,
+which give no batches once their passes are made.
 
 A rate that the script computes from a counter of its own cannot be continued, and stops the loop.
 """
@@ -26,13 +28,15 @@ from typing import Any, Final
 
 import torch
 from torch.optim import Optimizer
-from torch.optim.lr_scheduler import LRScheduler
+from torch.optim.lr_scheduler import LRScheduler, OneCycleLR
 
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.values.endings import RunProgress
 from learner_client.checkpoint.schedulers import apply_rates, parts_of, plain_scheduler
+from learner_client.data.record import EncodedPosition, Record
 from learner_client.model.devices import is_capturing
 from learner_client.model.optimizers import hookable_layers
+from learner_client.services.passes import Passes
 from learner_client.services.schedule_driver import (
     ScheduleDriver,
     can_follow,
@@ -64,9 +68,9 @@ class _Record:
         rate: the highest rate at this step.
         progress: the run's global step and share at this step.
         branch_step: of the run in which it was recorded.
-        origin: the fleet's steps at which the schedulers began.
         counts: by the name of each scheduler, its count before the last optimizer step, followed by
-            how far the loop had moved it before each of the last two.
+            how far the loop had moved it before each of the last two within a call of ``batches``.
+        origins: by name, the fleet's steps at which a scheduler began to move, if not at once.
         plateaus: by name, the state of each scheduler that follows a metric.
     """
 
@@ -74,8 +78,8 @@ class _Record:
     rate: float | None = None
     progress: Sequence[float] = (0, 0)
     branch_step: int = 0
-    origin: float = 0
     counts: dict[str, list[int]] = field(default_factory=dict)
+    origins: dict[str, float] = field(default_factory=dict)
     plateaus: dict[str, dict[str, Any]] = field(default_factory=dict)
 
     def stride(self, name: str) -> int:
@@ -83,10 +87,10 @@ class _Record:
         _, *strides = self.counts[name]
         return max(min(strides), 0) if len(strides) == 2 else 0
 
-    def next_count(self, name: str) -> int:
+    def next_count(self, name: str, unknown_stride: int) -> int:
         """Returns a scheduler's count for the next step."""
         count, *strides = self.counts[name]
-        return count + max(min(strides, default=1), 0)
+        return count + max(min(strides, default=unknown_stride), 0)
 
 
 class OwnSchedule:
@@ -96,24 +100,33 @@ class OwnSchedule:
         script: the process's declarations and services.
         optimizers: those that the script has passed.
         progress: returns the run's progress.
+        passes: returns the process's calls of ``batches``.
 
     Attributes:
-        fleet_steps: returns the steps that one process would have needed for the fleet's samples,
-            or None unless the sites share the script's passes.
+        num_calls: the calls that have made their passes. The learner counts them.
+        is_rate_computed: whether the rate has changed within a call, without any scheduler.
     """
 
     def __init__(
-        self, script: Script, optimizers: Sequence[Optimizer], progress: Callable[[], RunProgress]
+        self,
+        script: Script,
+        optimizers: Sequence[Optimizer],
+        progress: Callable[[], RunProgress],
+        passes: Callable[[], Passes],
     ) -> None:
-        self.fleet_steps: Callable[[], float | None] = lambda: None
+        self.num_calls = self._stepped_in_call = self._searched_in_call = 0
+        self.is_rate_computed = False
+        self._passes = passes
         self._script = script
         self._optimizers = [each for each in optimizers if hasattr(each, "param_groups")]
         self._progress = progress
         self._record: _Record | None = None  # None while it is off.
         self._previous: _Record | None = None
+        self._of_peer: _Record | None = None
         self._schedulers: dict[str, Any] | None = None  # None until they have been looked for.
-        self._bounded: dict[LRScheduler, int] = {}
-        self._final_states: dict[LRScheduler, dict[str, Any]] = {}
+        self._bounded = weakref.WeakKeyDictionary[LRScheduler, int]()
+        self._final_states = weakref.WeakKeyDictionary[LRScheduler, dict[str, Any]]()
+        self._counts_at_join: dict[LRScheduler, int] = {}
         self._hooks = contextlib.ExitStack()
         self._is_optimizer_loaded = self._has_stepped = self._is_prepared = False
         self._begins_with_branch = self._is_stage = False
@@ -123,12 +136,18 @@ class OwnSchedule:
         has_state = any(getattr(each, "state", None) for each in self._optimizers)
         self._is_optimizer_loaded = restores_itself or has_state
 
+    def on_peer(self, encoded: EncodedPosition) -> None:
+        """Takes the schedule from another site's record, because this one has none."""
+        with contextlib.suppress(ValueError, TypeError, KeyError):  # A later release wrote it.
+            self._of_peer = _Record(**Record.read(encoded).trainer[_KEY])
+
     def on_join(self, *, begins_with_branch: bool) -> None:
         """Turns it on. With ``begins_with_branch``, a parent run's schedule is not continued."""
         if not self._optimizers:
             return
         self._record = _Record(branch_step=self._progress().branch_step)
         self._begins_with_branch = begins_with_branch
+        self._counts_at_join = {x: count_of(x) for x in self._stateful if can_follow(x)}
         stored = self._script.position.trainer
         # A restore that skips data keeps the newest record, and adds the snapshot's.
         previous = (stored.get("restored") or stored).get(_KEY)
@@ -151,46 +170,67 @@ class OwnSchedule:
         self._is_prepared = True
         if not self._has_stepped:
             self._begin(record)
-        counting = {}
-        for name, scheduler in (self._schedulers or {}).items():
+        fleet_steps = self._count_fleet_steps()
+        behind = {}
+        schedulers = self._schedulers or {}
+        for name, scheduler in schedulers.items():
             if is_plateau(scheduler):
                 record.plateaus[name] = plateau_state(scheduler)
                 continue
-            counting[name] = scheduler
             count = count_of(scheduler)
             before, *strides = record.counts.get(name) or [count]
-            if name in record.counts:
+            if name in record.counts and self._has_stepped and self._is_within_call:
                 strides = [*strides[-1:], count - before]
             record.counts[name] = [count, *strides]
-        if counting and (fleet_steps := self.fleet_steps()) is not None:
-            steps = fleet_steps - record.origin
-            targets = {each: int(steps * record.stride(name)) for name, each in counting.items()}
-            behind = {each: count for each, count in targets.items() if count > count_of(each)}
-            self._move(behind, is_bounded=True)
+            if fleet_steps is None:
+                continue
+            if not count or (self._is_stage and name not in record.origins):
+                record.origins[name] = fleet_steps - count  # It belongs to a later stage.
+            target = int((fleet_steps - record.origins.get(name, 0)) * record.stride(name))
+            if target > count:
+                behind[scheduler] = target
+        self._move(behind, is_bounded=False)
         self._hold_at_end()
-        for name, scheduler in counting.items():
-            record.counts[name][0] = count_of(scheduler)
+        for name in record.counts.keys() & schedulers.keys():
+            record.counts[name][0] = count_of(schedulers[name])
+
+    @property
+    def _is_within_call(self) -> bool:
+        """Whether no call of ``batches`` has ended since the last step."""
+        return self._stepped_in_call == self.num_calls
+
+    def _count_fleet_steps(self) -> float | None:
+        """Returns the steps that one process would have needed; None unless sites share passes."""
+        return self._passes().count_fleet_steps(self._progress()) if self._schedulers else None
 
     def _begin(self, record: _Record) -> None:
         """Looks for schedulers before the first step, and continues the recorded ones."""
         groups = (group for each in self._optimizers for group in each.param_groups)
         if self._previous or any("initial_lr" in group for group in groups):
             self._schedulers = self._find_schedulers()
-        if self._is_stage:
-            record.origin = self.fleet_steps() or 0
-        if self._previous is not None and self._schedulers:
-            self._continue(self._previous, self._schedulers)
-            if self._previous.branch_step == record.branch_step:
-                record.counts = dict(self._previous.counts)
-                record.origin = self._previous.origin
+        # The state of a scheduler in ``stateful`` already counts the calls that were repeated.
+        for scheduler, count in self._counts_at_join.items():
+            if self.num_calls and 0 < count < (moved_to := count_of(scheduler)):
+                rewind([scheduler])
+                self._move({scheduler: moved_to - count}, is_bounded=False)
+        # Without a budget, a new site with other data than its peers has all its steps before it.
+        run = self._progress()
+        is_in_phase = (run.last_step or run.total_tokens or run.own_samples) and not self._is_stage
+        previous = self._previous or (self._of_peer if is_in_phase else None)
+        if previous is not None and self._schedulers:
+            self._continue(previous, self._schedulers)
+            if previous.branch_step == record.branch_step:
+                record.counts = dict(previous.counts)
+                record.origins = dict(previous.origins)
 
     def _hold_at_end(self) -> None:
         """Takes back the loop's steps past a bound. A cosine would rise, and one cycle fail."""
         for scheduler, length in self._bounded.items():
             if count_of(scheduler) >= length:
                 state = self._final_states.setdefault(scheduler, scheduler.state_dict())
-                scheduler.load_state_dict(dict(state))
-                apply_rates(scheduler)
+                if count_of(scheduler) > length:
+                    scheduler.load_state_dict(dict(state))
+                    apply_rates(scheduler)
 
     def on_step(self) -> None:
         """Renews the record at the end of an inner step.
@@ -202,7 +242,11 @@ class OwnSchedule:
             return
         self._prepare()  # Some optimizers run no hooks.
         self._is_prepared = False
+        rate_before = record.rate
         record.rate = self._script.probe.read_rate()
+        if self._has_stepped and record.rate != rate_before:
+            self._on_new_rate(record)
+        self._stepped_in_call = self.num_calls
         if not self._has_stepped:
             self._has_stepped = True
             record.first_rate = record.rate
@@ -210,13 +254,25 @@ class OwnSchedule:
                 self._check_rate(previous, record.rate)
                 record.first_rate = previous.first_rate
             _trained_models.add(self._script.model)
-        if self._schedulers is None and record.rate != record.first_rate:
-            self._schedulers = self._find_schedulers()  # Not every kind sets ``initial_lr``.
-            record.origin = self.fleet_steps() or 0
         if self._schedulers is not None:
             progress = self._progress()
             record.progress = progress.global_step, progress.share
             self._script.position.trainer = {_KEY: vars(record)}
+
+    def _on_new_rate(self, record: _Record) -> None:
+        """Looks for schedulers that set no ``initial_lr``, or that a later stage has created."""
+        known = self._schedulers
+        may_be_new = known and self._searched_in_call != self.num_calls and self._is_within_call
+        if known is None or (may_be_new and not any(x[-1] for x in record.counts.values())):
+            earlier = {name: weakref.ref(each) for name, each in (known or {}).items()}
+            self._schedulers = known = None  # The script may have dropped them.
+            self._schedulers = self._find_schedulers()
+            self._searched_in_call = self.num_calls
+            for name, scheduler in self._schedulers.items():
+                if name not in earlier or earlier[name]() is not scheduler:
+                    record.counts.pop(name, None)
+                    record.origins[name] = self._count_fleet_steps() or 0
+        self.is_rate_computed |= self._is_within_call and not self._schedulers
 
     def _find_schedulers(self) -> dict[str, Any]:
         """Returns the outermost schedulers of the optimizers, by names that outlast a restart."""
@@ -255,26 +311,31 @@ class OwnSchedule:
         if is_parents and (self._begins_with_branch or progress.has_own_schedule or not is_same):
             return
         behind: dict[LRScheduler, int] = {}
+        has_passes = self._passes().has_length
+        has_end = progress.has_end or has_passes
         for name in previous.counts.keys() & schedulers.keys():
             scheduler = schedulers[name]
-            count = previous.next_count(name)
+            count = previous.next_count(name, unknown_stride=int(not has_passes))
             # Only a run with a length says that training is to go on after the schedule's end.
-            is_over = (is_parents or not progress.has_end) and is_spent(scheduler, count)
+            is_over = (is_parents or not has_end) and is_spent(scheduler, count)
             if not (is_over or self._is_restored(scheduler)):
                 behind[scheduler] = count
         if self._is_optimizer_loaded:  # Its rates are from later, and must not decay twice.
             rewind([scheduler for scheduler in behind if not count_of(scheduler)])
         # A script that counts its own steps takes all of them again, and would overrun the end.
-        self._move(behind, is_bounded=not progress.last_step and not progress.total_tokens)
+        self._move(behind, is_bounded=not has_end)
         for name in previous.plateaus.keys() & schedulers.keys():
             if not self._is_restored(schedulers[name]):
                 load_plateau_state(schedulers[name], previous.plateaus[name])
 
     def _move(self, counts: Mapping[LRScheduler, int], *, is_bounded: bool) -> None:
-        """Steps schedulers forward. With ``is_bounded``, they stop at their lengths from now on."""
+        """Steps schedulers forward. With ``is_bounded``, they stop at their lengths from now on.
+
+        One cycle always stops there, because samples that are trained again must not make it fail.
+        """
         driver = ScheduleDriver(may_jump=False)
         for scheduler, count in counts.items():
-            if is_bounded and (span := find_span(scheduler)):
+            if (is_bounded or isinstance(scheduler, OneCycleLR)) and (span := find_span(scheduler)):
                 self._bounded[scheduler] = span.length
             driver.add(scheduler)
             driver.aim(scheduler, min(count, self._bounded.get(scheduler, count)))
@@ -282,7 +343,7 @@ class OwnSchedule:
 
     def _is_restored(self, scheduler: LRScheduler) -> bool:
         """Whether the script has moved a scheduler. One in ``stateful`` is as old as its file."""
-        unmoved = 0 if self._is_optimizer_loaded else _MAX_SKIPPED_STEPS
+        unmoved = 0 if self._is_optimizer_loaded else _MAX_SKIPPED_STEPS + self.num_calls
         return count_of(scheduler) > unmoved and scheduler not in self._stateful
 
     def _check_rate(self, previous: _Record, rate: float | None) -> None:
@@ -298,6 +359,6 @@ class OwnSchedule:
             raise UsageError(
                 Reason.CONFIG_CONFLICT,
                 f"the learning rate was {previous.rate:.3g} before the restart and has begun again "
-                f"at {rate:.3g}; compute it from learner.progress or learner.local_step instead of "
-                "a counter of the script, or use a scheduler of torch.optim",
+                f"at {rate:.3g}; compute it from learner.progress instead of a counter of the "
+                "script, or use a scheduler of torch.optim",
             )

@@ -137,7 +137,7 @@ class ReplacedWeights(WeightObserver):
         """Whether the script has changed the model since its last step. It may wait."""
         # A load into the model leaves its master weights alone. Otherwise they differ by rounding.
         named = self._parameters.named
-        pairs = _on_host(self._expected, [spread_elements(named[name]) for name in self._names])
+        pairs = _on_host(self._expected, [self._spread(named[name]) for name in self._names])
         is_near = all(torch.allclose(old, new, _ROUNDING, _ROUNDING**4) for old, new in pairs)
         return not (is_near and self._are_as_expected())
 
@@ -161,13 +161,15 @@ class ReplacedWeights(WeightObserver):
         It reads master weights, because a loop may copy those into the model only after the step.
         """
         parameters = self._parameters
-        count = _NUM_AT_JOIN if self._is_load_possible else NUM_SPREAD
         samples = []
         for name in self._names:
             parameter = parameters.named[name]
             weights = parameters.weights(name) if parameter.dtype.itemsize < 4 else parameter
-            samples.append(spread_elements(weights, count).to(parameter.dtype, copy=True))
+            samples.append(self._spread(weights).to(parameter.dtype, copy=True))
         return samples
+
+    def _spread(self, weights: Tensor) -> Tensor:
+        return spread_elements(weights, _NUM_AT_JOIN if self._is_load_possible else NUM_SPREAD)
 
     def _sample_frozen(self) -> bytes:
         if self._parameters.frozen_weights == "local":

@@ -130,6 +130,11 @@ class GlobalSchedule:
         """Returns the part of a run's progress that the schedule covers."""
         return progress.since_branch() if self._is_own or progress.has_own_schedule else progress
 
+    @property
+    def num_steps(self) -> int | None:
+        """The length of the schedule, if it is spread over the run."""
+        return self._num_steps or self._stated_steps
+
     @functools.cached_property
     def _stated_steps(self) -> int | None:
         spans = filter(None, map(find_span, self._schedulers))
@@ -161,7 +166,7 @@ class GlobalSchedule:
 
     def step_at(self, progress: RunProgress) -> int:
         """Returns the schedulers' step for a position in the run."""
-        length = self._num_steps or self._stated_steps
+        length = self.num_steps
         if length and progress.has_end:
             return progress.step_of(length)
         # The first call of ``batches`` may yet set the length. Some schedulers fail past their end.

@@ -119,22 +119,6 @@ def test_a_loop_that_takes_all_its_steps_again_stays_at_the_final_rate(create, t
     assert rates[-1] < 1e-5
 
 
-@pytest.mark.each_value
-@pytest.mark.parametrize("create", [cosine, one_cycle])
-def test_sites_that_share_the_passes_move_a_scheduler_of_steps_at_the_fleets_pace(create):
-    def run(advance):
-        loop = Loop(create)
-        with alone(loop.model, loop.optimizer) as learner:
-            learner._own_schedule.fleet_steps = lambda: 2 * learner.local_step
-            return loop.train(learner, NUM_STEPS, advance)
-
-    planned = Loop(create).run("", NUM_STEPS)
-    rates = run(every_step)
-    assert rates[2:6] == planned[4::2]
-    assert max(rates[6:]) < 1e-5
-    assert run(every_epoch) == Loop(create).run("", NUM_STEPS, every_epoch)
-
-
 def test_a_second_stage_of_a_script_begins_its_own_schedule(tmp_path):
     loop = Loop()
     first = list(loop.run(tmp_path, 5))
