@@ -10,9 +10,9 @@ import sys
 
 import torch
 from common import BATCH, CONTEXT, SAMPLES, ByteModel, train_step
+from torch.utils.data import DataLoader
 
 from learner_client import Evaluator, Learner
-from learner_client.integrations.loading import FleetBatchSampler
 
 TRAINING, HELD_OUT = SAMPLES[:-256], SAMPLES[-256:]
 
@@ -30,9 +30,8 @@ def train(model: ByteModel) -> None:
     """Trains as one learner until the run is complete."""
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-2)
     with Learner(model) as learner:
-        for indices in learner.batches(FleetBatchSampler(learner, len(TRAINING), BATCH)):
-            loss = train_step(model, optimizer, TRAINING[indices])
-            learner.step(num_tokens=BATCH * CONTEXT, loss=loss)
+        for batch in learner.batches(DataLoader(TRAINING, BATCH, shuffle=True)):
+            learner.step(num_tokens=BATCH * CONTEXT, loss=train_step(model, optimizer, batch))
 
 
 if __name__ == "__main__":

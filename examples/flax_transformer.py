@@ -1,7 +1,7 @@
 r"""Pre-trains a Flax transformer over bytes, sharded over all devices of this process.
 
     pip install ".[jax]" flax optax
-    diloco run --learners 2 --data-mode leases --total-tokens 300000 \
+    diloco run --learners 2 --total-tokens 300000 \
         --evaluate-command "python examples/flax_transformer.py --evaluate" \
         -- python examples/flax_transformer.py
 
@@ -17,9 +17,9 @@ import numpy as np
 import optax
 from flax import linen as nn
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
+from torch.utils.data import DataLoader
 
 from learner_client.integrations.jax import JaxEvaluator, JaxLearner
-from learner_client.integrations.loading import FleetBatchSampler
 
 WIDTH = 64
 NUM_HEADS = 4
@@ -112,13 +112,14 @@ def train() -> None:
     step = jax.jit(train_step, donate_argnums=(0, 1), out_shardings=(*shardings, None))
     # Compiling before the join keeps the fleet from taking this learner for a slow one.
     step = step.lower(params, opt_state, TRAINING[:BATCH], PEAK_RATE).compile()
+    loader = DataLoader(TRAINING, BATCH, shuffle=True, drop_last=True, collate_fn=np.stack)
 
     with JaxLearner(params, opt_state, axes=AXES) as learner:
         params, opt_state = learner.state
-        for indices in learner.batches(FleetBatchSampler(learner, len(TRAINING), BATCH)):
-            rate = schedule(learner.progress) if learner.settings.has_end else PEAK_RATE
+        for batch in learner.batches(loader):
+            rate = schedule(learner.progress)
             learner.record_learning_rate(rate)
-            params, opt_state, loss = step(params, opt_state, TRAINING[indices], rate)
+            params, opt_state, loss = step(params, opt_state, batch, rate)
             params, opt_state = learner.step(
                 params, opt_state, num_tokens=BATCH * LENGTH, loss=loss
             )

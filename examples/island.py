@@ -23,6 +23,7 @@ from torch import nn
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor
 from torch.nn.parallel import DistributedDataParallel
+from torch.utils.data import DataLoader, DistributedSampler
 
 from learner_client import Island, OptimizerState
 
@@ -62,21 +63,17 @@ def train(args: argparse.Namespace, device: torch.device) -> None:
     samples = torch.frombuffer(bytearray(text), dtype=torch.uint8).unfold(0, CONTEXT + 1, 1)
     model = make_model(device, fsdp=args.fsdp)
     optimizer = torch.optim.AdamW(model.parameters(), lr=3e-3)
+    loader = DataLoader(samples, BATCH, sampler=DistributedSampler(samples))
 
     with Island(
         model,
         address=args.address,
         learner_id=args.learner_id,
         inner_state=OptimizerState(model, optimizer),
-        recover="peer",
     ) as island:
         log.info("rank %d of %d trains, pid %d", island.rank, island.world_size, os.getpid())
-        index, count = island.rank_shard
-        own = samples[index::count]
-        chance = torch.Generator().manual_seed(island.local_step * count + index)
-        while not (island.finished or island.draining):
-            batch = own[torch.randint(len(own), (BATCH,), generator=chance)]
-            batch = batch.to(device, non_blocking=True).long()
+        for on_host in island.batches(loader):
+            batch = on_host.to(device, non_blocking=True).long()
             loss = F.cross_entropy(model(batch[:, :-1]), batch[:, -1])
             loss.backward()
             optimizer.step()
@@ -85,7 +82,7 @@ def train(args: argparse.Namespace, device: torch.device) -> None:
             if island.rank == 0 and island.local_step % 50 == 0:
                 log.info("global step %d, loss %.3f", island.global_step, loss.item())
             time.sleep(args.pause)
-        global_step = island.adopt_published()
+        global_step = island.global_step
     log.info("rank %d ends at global step %d with %s", island.rank, global_step, digest(model))
 
 

@@ -76,5 +76,4 @@ with Learner(model, optimizer, tokens_per_step=tokens) as learner:
         learner.record_loss(loss)
         optimizer.step()
         optimizer.zero_grad()
-    learner.adopt_published()
-    print(f"global step {learner.global_step}, loss {model(*get_batch()).item():.3f}")
+print(f"global step {learner.global_step}, loss {model(*get_batch()).item():.3f}")

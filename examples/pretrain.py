@@ -1,7 +1,7 @@
 """Pre-trains a transformer over bytes with FSDP2, on GPUs if there are any and otherwise on CPUs.
 
     torchrun --standalone --nproc-per-node 2 examples/pretrain.py --alone 96
-    diloco run --learners 2 --global-steps 96 --data-mode leases -- torchrun examples/pretrain.py
+    diloco run --learners 2 --global-steps 96 -- torchrun examples/pretrain.py
 
 The first command trains without a fleet. `--width 4096 --layers 32` gives 7.8 billion parameters.
 docs/guide.md takes this script to two sites.
@@ -21,7 +21,6 @@ from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 from torch.utils.data import DataLoader, DistributedSampler
 
 from learner_client import Island, RunSettings
-from learner_client.integrations.loading import FleetBatchSampler
 
 HEAD_WIDTH = 32
 WARMUP, FINAL_RATE = 0.05, 0.1  # Shares of the run, and of the peak rate.
@@ -93,18 +92,6 @@ def schedule(progress: float) -> float:
     return FINAL_RATE + (1 - FINAL_RATE) * cosine
 
 
-def build_loader(
-    args: argparse.Namespace, island: Island, data: torch.Tensor, *, pin: bool
-) -> DataLoader:
-    """Returns this rank's batches. Leases let sites come and go, and fixed shards serve --alone."""
-    if island.settings.data_mode == "leases":
-        batches = FleetBatchSampler(island, len(data), args.batch, seed=args.seed)
-        return DataLoader(data, batch_sampler=batches, pin_memory=pin)
-    index, count = island.rank_shard
-    sampler = DistributedSampler(data, count, index, seed=args.seed)
-    return DataLoader(data, args.batch, sampler=sampler, drop_last=True, pin_memory=pin)
-
-
 def train(args: argparse.Namespace, device: torch.device) -> None:
     """Trains until the run is complete, and prints the held-out loss."""
     text = args.text.read_bytes() if args.text else "".join(topics.values()).encode()
@@ -112,13 +99,16 @@ def train(args: argparse.Namespace, device: torch.device) -> None:
     sequences = tokens.unfold(0, args.length + 1, args.length)
     held_out, training = sequences[-HELD_OUT:], sequences[:-HELD_OUT]
     model = build_model(args, device)
+    # The ranks split the data as under DDP. In a fleet, `batches` divides it among the sites too.
+    sampler = DistributedSampler(training, seed=args.seed)
+    is_gpu = device.type != "cpu"
+    loader = DataLoader(training, args.batch, sampler=sampler, drop_last=True, pin_memory=is_gpu)
     optimizer = torch.optim.AdamW(model.parameters(), betas=(args.beta1, 0.95))
     alone = RunSettings(num_learners=1, total_global_steps=args.alone)
     options = {"mode": "local", "settings": alone} if args.alone else {}
 
     size = args.batch * args.length
     with Island(model, optimizer, tokens_per_step=size, **options) as island:
-        loader = build_loader(args, island, training, pin=device.type != "cpu")
         for batch in island.batches(loader):
             for group in optimizer.param_groups:
                 group["lr"] = args.lr * schedule(island.progress)
@@ -130,7 +120,6 @@ def train(args: argparse.Namespace, device: torch.device) -> None:
             optimizer.zero_grad()
         if not island.finished:
             return
-        island.adopt_published()
         with torch.no_grad():  # Every rank takes part, because the model is sharded.
             losses = [model(batch.to(device).long()) for batch in held_out.split(args.batch)]
         if island.rank == 0:

@@ -2,9 +2,9 @@
 
 import torch
 from common import BATCH, CONTEXT, SAMPLES, ByteModel, example, train_step
+from torch.utils.data import DataLoader
 
 from learner_client import Learner
-from learner_client.integrations.loading import FleetBatchSampler
 from learner_client.integrations.trackers import Trackers
 
 model = ByteModel()
@@ -14,7 +14,7 @@ with (
     Learner(model, address=args.address, learner_id=args.learner_id) as learner,
     Trackers(learner, ["tensorboard", "wandb"], folder=args.output, name=args.learner_id) as curves,
 ):
-    for indices in learner.batches(FleetBatchSampler(learner, len(SAMPLES), BATCH)):
-        loss = train_step(model, optimizer, SAMPLES[indices])
+    for batch in learner.batches(DataLoader(SAMPLES, BATCH, shuffle=True)):
+        loss = train_step(model, optimizer, batch)
         learner.step(num_tokens=BATCH * CONTEXT, loss=loss)
         curves.log(loss=loss)
