@@ -37,7 +37,8 @@ def run_fleet(
     Raises:
         RuntimeError: the run failed, or merged nothing for ten minutes.
     """
-    settings = {**settings, "run": {"recipe": "classic", **settings.get("run", {})}}
+    run = {"recipe": "classic", "data_mode": "shards", **settings.get("run", {})}
+    settings = {**settings, "run": run}
     files.config.write_text(
         "".join(
             f"[{section}]\n" + "".join(f"{k} = {toml_value(v)}\n" for k, v in values.items())

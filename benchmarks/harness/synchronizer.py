@@ -37,7 +37,7 @@ class Synchronizer(Process):
         stack: stops it with SIGTERM when it closes.
         folder: takes its store and its log.
         learners: planned learners.
-        flags: further flags of ``serve``. The recipe is classic unless they give another.
+        flags: further flags of ``serve``. They may replace the recipe classic and fixed shards.
         port: to listen on; 0 for any.
     """
 
@@ -53,7 +53,7 @@ class Synchronizer(Process):
         self.address = f"127.0.0.1:{port}"
         self._page = f"http://127.0.0.1:{page}/metrics"
         command = [
-            *(*SYNCHRONIZER, "serve", "--recipe", "classic", *flags),
+            *(*SYNCHRONIZER, "serve", "--recipe", "classic", "--data-mode", "shards", *flags),
             *("--address", self.address, "--http-address", f"127.0.0.1:{page}"),
             *("--store", str(folder / "store"), "--run-id", "load"),
             *("--num-learners", str(learners), "--drain-s", "5"),

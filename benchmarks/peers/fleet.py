@@ -89,6 +89,7 @@ def run_flags(job: Job) -> list[str]:
     settings: dict[str, object] = {
         "num-learners": job.workers,
         "quorum": job.workers,
+        "data-mode": "shards",
         "codec-up": job.codec,
         "codec-down": job.codec,
         "heartbeat-timeout-s": job.heartbeat_timeout_s,
@@ -99,9 +100,9 @@ def run_flags(job: Job) -> list[str]:
     if job.has_site_shards:
         # Each round has a fixed cost in nine processes, which share one machine here.
         settings["num-fragments"] = RECIPES[FAST]["num_fragments"]
-    flags = [f"--{name}={value}" for name, value in settings.items()]
+    flags = [f"--recipe={job.recipe}", *(f"--{name}={value}" for name, value in settings.items())]
     if job.recipe != CLASSIC:
-        return [f"--recipe={job.recipe}", *flags]
+        return flags
     rates = f"--outer-learning-rate={OUTER_LEARNING_RATE}", f"--outer-momentum={OUTER_MOMENTUM}"
     return ["--error-feedback", *rates, *flags]
 

@@ -50,7 +50,7 @@ def run_flags(fragments: int) -> list[str]:
     return [
         *("--num-learners=2", "--quorum=2", "--codec-up=int4", "--codec-down=int4"),
         *(f"--num-fragments={fragments}", f"--total-global-steps={SYNCS * fragments}"),
-        *("--recipe=classic", "--sync-interval=1", "--retained-updates=1"),
+        *("--recipe=classic", "--sync-interval=1", "--retained-updates=1", "--data-mode=shards"),
         f"--snapshot-every={SYNCS * fragments - 1}",  # the last round of a run begins none
     ]
 

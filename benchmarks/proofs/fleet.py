@@ -137,6 +137,7 @@ def play(root: Path, arguments: list[str], num_steps: int, blows: tuple[Blow, ..
     print(f"{root.name}: diloco run {' '.join(arguments)}")
     flags = (
         "--recipe=classic",
+        "--data-mode=shards",
         f"--learners={NUM_LEARNERS}",
         *arguments,
         f"--global-steps={num_steps}",

@@ -166,6 +166,7 @@ def main(*, global_steps: int, pause: float, keep: Path | None) -> None:
             *(*SYNCHRONIZER, "serve", address, "--num-learners=2", "--recipe=classic"),
             *("--num-fragments=4", "--sync-interval=8", f"--total-global-steps={global_steps}"),
             *(f"--store={folder / 'store'}", f"--journal={folder / 'synchronizer.jsonl'}"),
+            "--data-mode=shards",
         )
         stack.callback(Process(stack, command, folder / "synchronizer").stop)
         jobs = [

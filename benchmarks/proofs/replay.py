@@ -84,7 +84,7 @@ def go_on(fleet: OwnFleet, num_processes: int, num_rounds: int) -> int:
 def start(folder: Path, learners: int, preset: str, **fleet: object) -> OwnFleet:
     """Starts a fleet whose synchronizer times its tape."""
     settings: dict[str, dict[str, object]] = {
-        "run": {"recipe": "classic"},
+        "run": {"recipe": "classic", "data_mode": "shards"},
         "trainer": {"preset": preset, "sequence_length": 32, "batch_size": 2},
         "fleet": {"evaluate_every": 100_000, "device": "cpu", **fleet},
     }
