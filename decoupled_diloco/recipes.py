@@ -40,6 +40,9 @@ RECIPES: Final[Mapping[str, Mapping[str, object]]] = {
 OF_RECIPES: Final = ("recipe", *RECIPES[CLASSIC])
 """The names of all settings that a recipe gives a value."""
 
+OF_STORES: Final = (*OF_RECIPES, "data_mode")
+"""The settings whose default must not replace the value with which a stored run has begun."""
+
 
 def has_short_interval(values: Mapping[str, object]) -> bool:
     """Whether settings by name have the H and P of `FAST`, under any recipe but `CLASSIC`."""

@@ -9,11 +9,12 @@ import click
 
 from decoupled_diloco.config.loading import click_options
 from decoupled_diloco.files import storage_errors, write_file
+from decoupled_diloco.recipes import OF_STORES
 from decoupled_diloco.settings import RunSettings
 from diloco_fleet.local.command_argument import TakesFiles
 from diloco_fleet.local.corpus_options import corpus_options
 from diloco_fleet.local.prepare import with_corpus, with_known_hash, write_run
-from diloco_fleet.local.settings import OF_STORES, resolve
+from diloco_fleet.local.settings import resolve
 from diloco_fleet.local.standby import write_key
 from diloco_fleet.report.completion import describe_completion, is_complete
 from diloco_fleet.run_files import RunFiles, hold_run

@@ -44,7 +44,7 @@ from decoupled_diloco.recipe_choice import (
     is_interval_open,
     load_over_stored,
 )
-from decoupled_diloco.recipes import LONG_INTERVAL, OF_RECIPES
+from decoupled_diloco.recipes import LONG_INTERVAL, OF_STORES
 from decoupled_diloco.settings import LENGTHS, RunSettings
 from decoupled_diloco.values.urls import Url
 from diloco_fleet.local.process import Restart
@@ -58,9 +58,6 @@ from synchronizer_server.settings import ServerSettings
 
 COMMAND_ONLY: Final = ("integration", "gpus_per_learner", "directory", "evaluate_command")
 """Settings of the fleet that describe a user's command."""
-
-OF_STORES: Final = (*OF_RECIPES, "data_mode")
-"""Run settings whose default must not replace the value with which a store's run has begun."""
 
 _HOUR_S: Final = 3600.0
 _EXIT_S: Final = 5.0

@@ -207,7 +207,7 @@ def _data(report: Report) -> list[tuple[str, str]]:
     if report.sources and (report.data is None or report.data.leased < merged):
         counted = "trained" if _has_fixed_shards(report) else "merged"
         return [("data", f"{merged:,} samples {counted}; sources: {len(report.sources):,}")]
-    if (data := report.data) is None:
+    if (data := report.data) is None or not data.leased:
         return []
     if any(is_stream(x.name, has_length=x.epochs is not None) for x in report.sources):
         # Its leases reach beyond its end, so open ones do not stand for data that is left.

@@ -332,7 +332,7 @@ def data_lines(status: admin_pb2.GetStatusResponse) -> list[str]:
     settled = f"{data.num_merged:,} merged or skipped, {data.num_returned:,} given back"
     if data.mode == "leases" and data.sources:  # Each source has its own epochs.
         lines.append(f"data: {data.num_leased:,} {_data_unit(data)} on lease, {settled}")
-    elif data.mode == "leases":
+    elif data.mode == "leases" and (data.num_leased or data.num_merged or data.num_free):
         lines.append(
             f"data: epoch {data.epoch}, {data.num_free:,} samples free, {data.num_leased:,} on "
             f"lease, {settled}"

@@ -19,7 +19,7 @@ from decoupled_diloco.recipes import (
     CLASSIC,
     FAST,
     LONG_INTERVAL,
-    OF_RECIPES,
+    OF_STORES,
     RECIPES,
     has_short_interval,
 )
@@ -35,7 +35,7 @@ logger = logging.getLogger(__name__)
 
 _DEFAULTS: Final = {x.name: x.default for x in settings_of(RunSettings)}
 _IN_EVERY_LISTING: Final = FIRST_SETTINGS - {
-    "strategy", "trainer_json", "overlap", "merge", "granularity", "error_feedback", *OF_RECIPES,
+    "strategy", "trainer_json", "overlap", "merge", "granularity", "error_feedback", *OF_STORES,
 }  # fmt: skip
 """`diloco prepare` of every release writes these, and may omit the others unless they are given."""
 
@@ -130,8 +130,8 @@ def choose_settings(load: Load, store: Path, tape_dir: Path | None = None) -> Se
     if given >= _IN_EVERY_LISTING:
         # The chart and Compose list all settings, so a missing one was removed there.
         loaded = load_over_stored(load, _kept_in_listing(stored, loaded.value.recipe, given))
-        # A new store learns the run's recipe from its leader, if there is one.
-        given |= _DEFAULTS.keys() - (() if stored else OF_RECIPES)
+        # A new store learns the run's recipe and data mode from its leader, if there is one.
+        given |= _DEFAULTS.keys() - (() if stored else OF_STORES)
     recipe = logging.INFO, describe_recipe(loaded, stored)
     notes = recipe, *_notes(stored, loaded.value, given, dropped)
     return SettingsChoice(

@@ -16,7 +16,7 @@ from tests.support.learner.learner_kit import descend, make_settings
 from tests.support.synchronizer.shard_kit import running
 
 LENGTH = 5000
-SHARDS = make_settings(num_learners=1, startup_wait_s=0.0, grace=False)
+SHARDS = make_settings(num_learners=1, startup_wait_s=0.0, grace=False, data_mode="shards")
 LEASES = make_settings(num_learners=1, startup_wait_s=0.0, grace=False, data_mode="leases")
 LOADERS = {
     "loader": lambda _: DataLoader(range(LENGTH), 2),
