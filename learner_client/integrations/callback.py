@@ -738,6 +738,11 @@ class LearnerCallback:
             place = MarkPlace.BESIDE if holds_checkpoints else MarkPlace.INSIDE
             self._trainer_record.ending.claim(folder, place=place)
 
+    def _begin_epoch(self) -> None:
+        """Brings the schedules to an epoch of the fleet, which may be far ahead after a restart."""
+        if self._sets_length:
+            self._advance_schedules()
+
     def _advance_schedules(self) -> None:
         """Advances the schedules by one local step, but never past the next global step."""
         progress = self._progress

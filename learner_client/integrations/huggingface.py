@@ -286,7 +286,7 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
         leased = self._leased
         loop = TrainerLoop(trainer, loader)
         if leased is not None:
-            loop = LeasedLoop(trainer, loader, leased, self._advance_schedules)
+            loop = LeasedLoop(trainer, loader, leased, self._begin_epoch)
             self.while_joined.enter_context(wrap_method(trainer, "_run_epoch", loop.run_epochs))
         self._loop = loop
         self._until_first_step = self.while_joined.enter_context(contextlib.ExitStack())

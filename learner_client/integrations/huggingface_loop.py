@@ -198,8 +198,7 @@ class LeasedLoop(TrainerLoop):
         super().__init__(trainer, loader)
         self._leased = leased
         self._on_epoch = on_epoch
-        self._limit = trainer.state.max_steps
-        self._epoch_steps = self.read_count().epoch_steps
+        self._plan = self.read_count()
 
     def run_epochs(self, run_epoch: Callable[..., None], **arguments: Any) -> None:
         """Wraps the Trainer's method that runs one epoch, and runs all that are left."""
@@ -234,7 +233,7 @@ class LeasedLoop(TrainerLoop):
         self._batch += len(batches)
         trainer.control.should_epoch_stop |= not batches
         if self._leased.sets_length:  # It must not stop while the fleet has samples left.
-            trainer.state.max_steps = max(self._limit, trainer.state.global_step + 2)
+            trainer.state.max_steps = max(self._plan.limit, trainer.state.global_step + 2)
         return batches, num_items
 
     def update_place(self, count: Count) -> Count:
@@ -245,9 +244,11 @@ class LeasedLoop(TrainerLoop):
         """Gives the Trainer the fleet's epoch, and ends that if it is over."""
         leased = self._leased
         state = self._trainer.state
-        state.max_steps = self._limit
-        if leased.sets_length and self._epoch_steps:
-            state.epoch = leased.position / self._epoch_steps
-        else:
-            state.epoch = leased.epoch + min(leased.num_batches / self._planned_batches, 1)
+        state.max_steps = self._plan.limit
+        epoch: float = leased.epoch
+        num_batches: float = leased.num_batches
+        if leased.sets_length and self._plan.epoch_steps:
+            epoch, num_steps = divmod(leased.position, self._plan.epoch_steps)
+            num_batches = num_steps * self._plan.step_batches
+        state.epoch = epoch + min(num_batches / self._planned_batches, 1)
         self._trainer.control.should_epoch_stop |= leased.is_epoch_over

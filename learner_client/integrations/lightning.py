@@ -326,7 +326,7 @@ class DilocoCallback(LearnerCallback, Callback):
         if is_from_record:
             loop.move_to(count)
         if self._leased is not None:
-            self.while_joined.enter_context(loop.lease_from(self._leased, self._advance_schedules))
+            self.while_joined.enter_context(loop.lease_from(self._leased, self._begin_epoch))
         if count.is_complete:
             _stop(trainer)
         elif is_reloaded:  # The script may choose the data by the epoch, which is known only now.

@@ -169,7 +169,7 @@ class FleetBatchSampler(Sampler[list[int]]):
         weights: the sources' shares of the samples by name, or a function that returns them for
             the learner's ``progress``. They need not add up to 1, and a missing name has 0. By
             default they are the sources' lengths. To check the later stages, the sampler calls
-            the function for the whole run in advance, unless its code may keep a state.
+            the function for the whole run in advance, so it must depend on the progress alone.
         branch_progress: in a branch, the function's argument runs from this value to 1, whatever
             the branch's schedule and length. With 1, the last stage holds. That is the default if
             the branch has its own schedule and all its parent's sources. Other runs ignore it.

@@ -8,11 +8,7 @@ from __future__ import annotations
 
 import copy
 import difflib
-import dis
-import functools
-import inspect
 import itertools
-import math
 import re
 import weakref
 from collections.abc import Callable, Mapping
@@ -32,8 +28,6 @@ Weights = Callable[[float], Mapping[str, float]]
 _NUM_PROBES: Final = 200
 _MIN_SIMILARITY: Final = 0.85
 """One letter more or less in a name of four is similar; an added suffix, as in "_hq", is not."""
-_CHANGING_OPERATIONS: Final = {"STORE_ATTR", "STORE_SUBSCR", "DELETE_SUBSCR"}
-_CHANGING_NAMES: Final = {"next", "pop", "popleft", "update", "setdefault", "append", "clear"}
 
 _declared: Final[weakref.WeakKeyDictionary[object, dict[str, DataSource]]] = (
     weakref.WeakKeyDictionary()
@@ -82,16 +76,10 @@ class Stages:
         if self._is_checked or not learner.settings.has_end:
             return
         now = self._read_progress(learner)
-        if not _may_keep_state(self._weights):
-            if self._probe(now).fault:
-                return
-            # No probe is at 1, because no batch is trained there.
-            self._probes = [self._probe((i + 0.5) / _NUM_PROBES) for i in range(_NUM_PROBES)]
-        elif learner.trainer_record.is_root:
-            log_line(
-                "the function of weights may remember its calls, so its later stages are neither "
-                "checked nor forecast; for both, let it return a new dictionary and assign nothing"
-            )
+        if self._probe(now).fault:
+            return
+        # No probe is at 1, because no batch is trained there.
+        self._probes = [self._probe((i + 0.5) / _NUM_PROBES) for i in range(_NUM_PROBES)]
         if failed := next((x for x in self._probes if x.fault and x.progress > now), None):
             self._refuse_misspelling(failed)
             learner.trainer_record.warn(
@@ -191,34 +179,3 @@ def _is_misspelling(name: str, meant: str) -> bool:
     if re.findall(r"\d+", name) != re.findall(r"\d+", meant):
         return False
     return difflib.SequenceMatcher(None, name.lower(), meant.lower()).ratio() >= _MIN_SIMILARITY
-
-
-def _may_keep_state(weights: Weights) -> bool:
-    """Whether a function's own code may remember its calls, so that a probe would disturb it."""
-    function = inspect.unwrap(weights.func if isinstance(weights, functools.partial) else weights)
-    code = getattr(function, "__code__", None) or getattr(type(function).__call__, "__code__", None)
-    if code is None:
-        return False
-    instructions = list(dis.get_instructions(code))
-    if any(
-        x.opname == "STORE_GLOBAL" or (x.opname == "STORE_DEREF" and x.argval in code.co_freevars)
-        for x in instructions
-    ):
-        return True
-    changes_object = not _CHANGING_NAMES.isdisjoint(code.co_names) or any(
-        x.opname in _CHANGING_OPERATIONS for x in instructions
-    )
-    return changes_object and not _uses_only_constants(weights)
-
-
-def _uses_only_constants(weights: Weights) -> bool:
-    """Whether a function can reach no lasting object, so that it changes only what it builds."""
-    if not inspect.isfunction(weights):
-        return False
-    try:
-        outside = inspect.getclosurevars(weights)
-    except ValueError:  # The script has yet to assign a variable that the function reads.
-        return False
-    defaults = (*(weights.__defaults__ or ()), *(weights.__kwdefaults__ or {}).values())
-    values = (*outside.nonlocals.values(), *outside.globals.values(), *defaults)
-    return all(x is None or x is math or isinstance(x, int | float | str) for x in values)

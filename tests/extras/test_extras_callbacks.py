@@ -27,6 +27,9 @@ from tests.extras.trainers import QUIET, Module, Padded, hf_trainer, local, pl_t
 
 pytestmark = QUIET
 
+UNMERGED = {"num_learners": 2, "quorum": 2, "total_global_steps": 10**6}
+"""Nothing is merged, so the published copy stays the seed. With a length, no trainer waits."""
+
 
 def fail(_):
     raise ZeroDivisionError
@@ -46,8 +49,8 @@ def first_step_count(optimizer) -> int:
     return int(next(iter(optimizer.state.values()))["step"])
 
 
-def test_hugging_face_counts_steps_without_padding_and_resumes(serve, tmp_path, caplog):
-    run = serve(num_learners=2, quorum=2)  # nothing is merged: the published copy stays the seed
+def test_hugging_face_counts_steps_without_padding_and_resumes(serve, tmp_path):
+    run = serve(**UNMERGED)
     diloco = huggingface.DilocoCallback(address=run.address, learner_id="a")
     with pytest.raises(UsageError, match="has not joined yet"):
         _ = diloco.learner
@@ -61,7 +64,6 @@ def test_hugging_face_counts_steps_without_padding_and_resumes(serve, tmp_path, 
     assert run.left().tokens_processed == 4 * 3 * 2 * 5
     assert_same(trainer.model.state_dict(), seed)
     assert trainer.state.log_history[0]["diloco/online"] == 1
-    assert "train on the same batches" in caplog.text
 
     trainer = hf_trainer(tmp_path, diloco, received, max_steps=6)
     trainer.train(resume_from_checkpoint=True)
@@ -82,7 +84,7 @@ def test_hugging_face_counts_steps_without_padding_and_resumes(serve, tmp_path, 
     ],
 )
 def test_hugging_face_counts_each_packed_token_once(mask, row_tokens, serve, tmp_path):
-    run = serve(num_learners=2, quorum=2)
+    run = serve(**UNMERGED)
 
     def received(state):
         wait_for(lambda: run.row().local_step == state.global_step)
@@ -95,7 +97,7 @@ def test_hugging_face_counts_each_packed_token_once(mask, row_tokens, serve, tmp
 
 
 def test_hugging_face_saves_when_drained_and_a_latecomer_is_in_phase(serve, tmp_path):
-    run = serve(num_learners=2, startup_wait_s=0.1)
+    run = serve(num_learners=2, startup_wait_s=0.1, total_global_steps=10**6)
     first = huggingface.DilocoCallback(address=run.address, learner_id="a")
 
     def drain(_):
@@ -108,7 +110,7 @@ def test_hugging_face_saves_when_drained_and_a_latecomer_is_in_phase(serve, tmp_
     late = huggingface.DilocoCallback(address=run.address, learner_id="b")
     trainer = hf_trainer(tmp_path / "b", late, max_steps=1)
     trainer.train()
-    assert 2 * 5 <= trainer.lr_scheduler.last_epoch - 1 <= 2 * late.learner.global_step  # H / P
+    assert 2 * 5 <= late.fleet_steps - 1 <= 2 * late.learner.global_step  # H / P
 
 
 def test_lightning_counts_accumulated_batches_of_leases_and_resumes(serve, tmp_path):
@@ -146,16 +148,13 @@ def test_lightning_ends_with_the_published_copy_and_a_latecomer_is_in_phase(serv
         assert_same(module.state_dict(), published.state_dict())
     trainer = pl_trainer(diloco)
     trainer.fit(Module(diloco))
-    assert trainer.optimizers[0].param_groups[0]["lr"] == pytest.approx(1e-3 * 0.999 ** (2 * 8 + 1))
+    assert trainer.optimizers[0].param_groups[0]["lr"] == pytest.approx(1e-3 * 0.999 ** (2 * 8))
 
 
 def test_setups_that_would_merge_wrongly_are_refused(serve, tmp_path):
     run = serve(data_mode="leases", data_length=48)
     diloco = huggingface.DilocoCallback(address=run.address, learner_id="a")
     trainer = hf_trainer(tmp_path, diloco)
-    with pytest.raises(UsageError, match="data_mode = shards"):
-        trainer.train()
-    run.left()
     trainer.args.fsdp, trainer.args.fsdp_config = True, {"xla": True}
     with pytest.raises(UsageError, match="FSDP1"):
         diloco.on_train_begin(trainer.args, trainer.state, trainer.control)
@@ -191,7 +190,7 @@ def test_hugging_face_evaluates_the_last_model_of_a_run_before_it_loads_the_best
 
 
 def test_hugging_face_ends_with_the_published_copy_where_it_has_no_best(serve, tmp_path):
-    run = serve(num_learners=2, quorum=2)  # nothing is merged: the published copy stays the seed
+    run = serve(**UNMERGED)
     diloco = huggingface.DilocoCallback(address=run.address, learner_id="a")
 
     def stop(_):
@@ -206,7 +205,7 @@ def test_hugging_face_ends_with_the_published_copy_where_it_has_no_best(serve, t
 
 
 def test_hugging_face_saves_the_final_model_at_max_steps(serve, tmp_path):
-    run = serve(num_learners=2, quorum=2)
+    run = serve(**UNMERGED)
     diloco = huggingface.DilocoCallback(address=run.address, learner_id="a")
     trainer = hf_trainer(tmp_path, diloco, max_steps=2)
     trainer.train()
@@ -215,7 +214,7 @@ def test_hugging_face_saves_the_final_model_at_max_steps(serve, tmp_path):
 
 @pytest.mark.parametrize("limit", [{"max_steps": 2}, {"max_epochs": 2, "limit_train_batches": 3}])
 def test_lightning_validates_and_saves_the_published_copy_at_its_own_limit(serve, limit):
-    run = serve(num_learners=2, quorum=2)
+    run = serve(**UNMERGED)
     diloco = lightning.DilocoCallback(address=run.address, learner_id="a")
     module, seen = Module(diloco), []
     seed = copy_of(module)
@@ -225,7 +224,7 @@ def test_lightning_validates_and_saves_the_published_copy_at_its_own_limit(serve
 
 
 def test_hugging_face_asks_a_peer_where_its_checkpoint_has_the_model_alone(serve, tmp_path):
-    run = serve(num_learners=2, startup_wait_s=0.1)
+    run = serve(num_learners=2, startup_wait_s=0.1, total_global_steps=10**6)
     model = Padded()
     optimizer = torch.optim.AdamW(model.parameters())
     for _ in range(50):
@@ -260,10 +259,10 @@ def test_a_latecomer_leaves_a_schedule_alone_that_needs_a_metric(serve, tmp_path
     )
     with diloco:
         trainer.train()
-    assert trainer.state.global_step == 1
+    assert trainer.state.global_step == 0
 
 
-@pytest.mark.parametrize(("frequency", "num_decays"), [(1, 17), (12, 4)])
+@pytest.mark.parametrize(("frequency", "num_decays"), [(1, 16), (12, 4)])
 def test_a_latecomer_follows_chained_schedules_at_their_frequency(serve, frequency, num_decays):
     class Chained(Module):
         def configure_optimizers(self):
@@ -271,7 +270,7 @@ def test_a_latecomer_follows_chained_schedules_at_their_frequency(serve, frequen
             chain = lr_scheduler.ChainedScheduler([lr_scheduler.ExponentialLR(optimizer, 0.9)])
             return [optimizer], [{"scheduler": chain, "interval": "step", "frequency": frequency}]
 
-    run = serve(total_global_steps=8)  # 16 inner steps of 3 batches; the latecomer makes one more
+    run = serve(total_global_steps=8)  # 16 inner steps of 3 batches
     complete(run, Module(None))
     diloco = lightning.DilocoCallback(address=run.address, learner_id="a")
     trainer = pl_trainer(diloco)

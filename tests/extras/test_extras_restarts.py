@@ -190,7 +190,7 @@ RECIPES = [
 @pytest.mark.parametrize("recipe", RECIPES, ids=str)
 def test_kills_and_lost_disks_change_no_step(recipe, serve, tmp_path, caplog):
     """The kills fall within an epoch, at its end, after a checkpoint and after the last step."""
-    run, rows = serve(), []
+    run, rows = serve(data_mode="shards"), []
     for kill_at in (3, 5, 8, 11, None, None):
         if kill_at in (8, None):
             shutil.rmtree(tmp_path / "disk", ignore_errors=True)
@@ -216,7 +216,7 @@ def test_kills_and_lost_disks_change_no_step(recipe, serve, tmp_path, caplog):
 @pytest.mark.release
 @pytest.mark.parametrize("recipe", [HF, LIGHTNING], ids=str)
 def test_a_branch_under_another_id_goes_on_or_has_its_own_schedule(recipe, serve, tmp_path):
-    run, whole = serve(), batches_of(recipe, tmp_path / "plain")
+    run, whole = serve(data_mode="shards"), batches_of(recipe, tmp_path / "plain")
 
     def kill(step):
         wait_for(lambda: run.row().local_step == step)
@@ -320,7 +320,7 @@ def test_a_plateau_schedule_survives_a_restart(tmp_path):
 
 @contextlib.contextmanager
 def served(store):
-    settings = {"run_id": "r", "total_global_steps": 0, "sync_interval": 4}
+    settings = {"run_id": "r", "total_global_steps": 0, "sync_interval": 4, "data_mode": "shards"}
     with synchronizer(store, heartbeat_timeout_s=120, **settings) as address:
         wait_for_settings(address)
         with OperatorClient(address) as operator:
@@ -434,7 +434,11 @@ def test_a_killed_island_trains_its_scripts_own_length(library, data, tmp_path):
     script = str(Path(__file__).with_name("killed_script.py")), library, data, str(tmp_path)
     torchrun = sys.executable, "-m", "torch.distributed.run", "--nproc-per-node=2"
     flags = "--learners=1", f"--integration={library}", "--sync-interval=4", "--pace=0.05"
-    flags += ("--recipe=fast", f"--automatic={'all' if data == 'stream' else 'declared'}")
+    flags += (
+        "--data-mode=shards",
+        "--recipe=fast",
+        f"--automatic={'all' if data == 'stream' else 'declared'}",
+    )
     with contextlib.closing(
         Fleet(tmp_path, *flags, "--", *torchrun, *script, settings="")
     ) as fleet:

@@ -203,17 +203,11 @@ def test_lightning_skips_no_leased_batch_at_the_end_of_an_epoch(leasing, num_wor
     assert diloco.learner.data.progress.places[UNNAMED][1] == 120
 
 
-@pytest.mark.parametrize(("recorded", "expected"), [(None, 4 * 2), (10, 4 * 10)])
-def test_lightning_counts_the_rows_of_other_loaders_unless_the_script_records_its_samples(
+@pytest.mark.parametrize(("recorded", "expected"), [(None, 4 * 10), (8, 4 * 8)])
+def test_lightning_counts_the_leases_of_any_loader_unless_the_script_records_its_samples(
     leasing, recorded, expected
 ):
     diloco = connect(lightning, leasing)
     model = Recorder(lambda: recorded and diloco.learner.record_samples(recorded))
     lightning_trainer(diloco, 2).fit(model, map(pack, FleetBatchSampler(diloco, 500, 10)))
     assert diloco.learner.data.progress.places[UNNAMED][1] == expected
-
-
-def test_lightning_refuses_to_split_leased_data_without_the_sampler(leasing):
-    diloco = connect(lightning, leasing, split_data=True)
-    with pytest.raises(UsageError, match="batch_sampler=FleetBatchSampler"):
-        lightning_trainer(diloco, 1).fit(Recorder(), DataLoader(range(8), 4, collate_fn=pack))

@@ -1,4 +1,4 @@
-"""With ``split_data``, the learners' shares cover the data once, and an epoch is one share."""
+"""With ``split_data`` and fixed shards, the learners' shares cover the data once."""
 
 from __future__ import annotations
 
@@ -104,7 +104,7 @@ def train_lightning(diloco, _, seen: list[int], num_steps: int) -> None:
     ("library", "train"), [(huggingface, train_hugging_face), (lightning, train_lightning)]
 )
 def test_an_epoch_is_one_share_and_continues_after_a_restart(library, train, serve, tmp_path):
-    run = serve(num_learners=2, quorum=2)
+    run = serve(num_learners=2, quorum=2, data_mode="shards")
     seen = {"a": [], "b": []}
     for name, stage, num_steps in (("a", 0, 4), ("b", 0, 1), ("b", 1, 3)):
         diloco = library.DilocoCallback(

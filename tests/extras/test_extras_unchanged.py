@@ -18,12 +18,12 @@ from tests.extras.running import pythons
 from tests.extras.trainers import hf_trainer
 
 SCRIPT = str(Path(__file__).with_name("unchanged_script.py"))
-LEASES = {"data_mode": "leases", "data_length": 64, "data_lease_length": 8}
+SHARDS = {"data_mode": "shards"}
 TORCHRUN = ["-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"]
 
 
 def test_a_trainer_gets_the_callback_only_while_it_trains_one_model(serve, tmp_path, monkeypatch):
-    run = serve(num_learners=2, quorum=2)
+    run = serve(num_learners=2, quorum=2, data_mode="shards")
     monkeypatch.setenv("DILOCO_ADDRESS", run.address)
     monkeypatch.setenv("DILOCO_LEARNER_ID", "a")
     monkeypatch.setattr(attaching, "_trained_model", [])
@@ -74,7 +74,7 @@ def test_folders_leave_a_read_only_working_directory(given, expected, tmp_path, 
     ("integration", "libraries", "data"),
     [
         ("huggingface", ("transformers", "transformers"), {}),
-        ("huggingface", ("transformers", "transformers"), LEASES),
+        ("huggingface", ("transformers", "transformers"), SHARDS),
         ("lightning", ("pytorch_lightning", "lightning.pytorch"), {}),
     ],
 )
@@ -96,7 +96,7 @@ def test_a_process_and_an_island_split_the_data_and_end_with_one_model(
     assert a["second"] == b["second"] == "CONFIG_CONFLICT"
     for name, seen, num_ranks in (("a", a["seen"], 1), ("b", b["seen"] + b_other["seen"], 2)):
         row = run.row(name)
-        assert {x % 2 for x in seen} == ({0, 1} if data else {row.shard})
+        assert {x % 2 for x in seen} == ({row.shard} if data else {0, 1})
         tokens_of_a_rank = 2 * 4 if integration == "huggingface" else 2
         assert row.tokens_processed == row.local_step * num_ranks * tokens_of_a_rank
     for folder in ("output", "logs") if integration == "lightning" else ("output",):

@@ -88,59 +88,6 @@ def test_a_later_sampler_warns_at_once_of_a_source_with_another_length(caplog):
     assert "STAGES_NOT_FITTED: source 'code' has 50 samples here and 2,000" in caplog.text
 
 
-class Latch:
-    weights = (("web", 1),)
-
-    def __call__(self, progress):
-        if progress > 0.8:
-            self.weights = (("books", 1),)
-        return dict(self.weights)
-
-
-def make_closure():
-    name = "web"
-
-    def weights(progress):
-        nonlocal name
-        name = "books" if progress > 0.8 else name
-        return {name: 1}
-
-    return weights
-
-
-def drop_stages(stages, progress):
-    if progress > 0.8 and len(stages) > 1:
-        stages.pop(0)
-    return stages[0]
-
-
-def make_updater():
-    shared = {"web": 1}
-
-    def weights(progress):
-        if progress > 0.8:
-            shared.update(web=0, books=1)
-        return shared
-
-    return weights
-
-
-def assign_to_default(progress, shared={"web": 1}):  # noqa: B006
-    shared["books"] = shared.get("books") or 9 * (progress > 0.8)
-    return shared
-
-
-def test_a_function_that_remembers_its_calls_is_not_called_in_advance(caplog):
-    caplog.set_level(logging.INFO, "learner_client")
-    dropping = functools.partial(drop_stages, [{"web": 1}, {"books": 1}])
-    remembering = Latch(), Latch().__call__, make_closure(), make_updater(), assign_to_default
-    with make_learner() as learner:
-        for weights in (*remembering, dropping):
-            batch = next(iter(FleetBatchSampler(learner, SOURCES, 8, weights=weights)))
-            assert max(batch) < SOURCES["web"]
-    assert caplog.text.count("later stages are neither checked nor forecast") == 6
-
-
 def test_a_function_that_fills_its_own_dictionary_is_checked(caplog):
     def weights(progress):
         shares = {"web": 0.7, "code": 0.3}
