@@ -4,8 +4,8 @@
     python examples/minimal_learner.py
 
 It seeds or joins a run, pushes, applies updates, and outlives a restart of its synchronizer. To
-stay short, it knows one address without TLS, fp32 tensors in a balanced layout, the codecs int4 and
-fp32, and no data leases. Unlike a real learner, it waits for the network between two steps.
+stay short, it knows one address without TLS, fp32 tensors in a balanced layout, and codecs int4 and
+fp32. It draws its own data. Unlike a real learner, it waits for the network between two steps.
 """
 
 from __future__ import annotations
@@ -305,8 +305,8 @@ class MinimalLearner:
         layout, fingerprint = lay_out(self._weights, self._embeddings, settings.num_fragments)
         if fingerprint != self.grant.layout_fingerprint:
             raise ValueError("this learner needs fp32 weights, and a run with --strategy balanced")
-        if {settings.codec_up, settings.codec_down} - {"int4", "fp32"} or settings.data != "shards":
-            raise ValueError("this learner needs a run with --codec int4 or fp32, and no leases")
+        if {settings.codec_up, settings.codec_down} - {"int4", "fp32"}:
+            raise ValueError("this learner needs a run with --codec int4 or fp32")
         if not self.fragments:
             self.fragments = [Fragment([self._weights[x] for x in names]) for names in layout]
         self.local_step = max(self.local_step, self.grant.local_step)

@@ -149,9 +149,7 @@ async def test_it_stops_when_another_process_takes_its_id(tmp_path):
 
 @pytest.mark.asyncio
 @pytest.mark.release
-@pytest.mark.parametrize(
-    "setting", [{"codec_down": "int8"}, {"strategy": "sub-tensor"}, {"data_mode": "leases"}]
-)
+@pytest.mark.parametrize("setting", [{"codec_down": "int8"}, {"strategy": "sub-tensor"}])
 async def test_it_refuses_a_run_that_it_cannot_serve(tmp_path, setting):
     async with pair_in(tmp_path, **setting) as pair:
         with pytest.raises(ValueError, match="this learner needs"):
