@@ -539,7 +539,7 @@ class JoinHandler:
             protocol_version=protocol,
             origin=self.origin,
             sources=sources_for_learners(state),
-            loaders=record,
+            loaders=record or engine.positions.record_of_peer(),
             wants_trace=engine.deps.tape is not None,
             shard_addresses=engine.fragments.addresses,
             max_parts=engine.fragments.max_parts,

@@ -71,6 +71,11 @@ class DataPositions:
         position = self._shards.get(shard)
         return None if position is None else pb.LoaderRecord(**position._asdict())
 
+    def record_of_peer(self) -> pb.LoaderRecord | None:
+        """Returns the newest record without its step, from which a new learner takes its rate."""
+        newest = next(reversed(self._shards.values()), None)
+        return newest and pb.LoaderRecord(starts=newest.starts, places=newest.places)
+
     def current(self) -> Positions:
         """Returns a copy of all positions."""
         return Positions(self._deps.core.state.term, dict(self._shards))

@@ -174,3 +174,16 @@ def test_a_script_whose_passes_are_made_says_that_it_has_trained_nothing(caplog)
         for has_trained in (True, False):
             assert bool(Site(fleet, halving).run("never", data=DATA[:4])) == has_trained
             assert ("has trained nothing" in caplog.text) != has_trained
+
+
+@pytest.mark.each_value
+@pytest.mark.parametrize(
+    ("length", "data", "expected"),
+    [({"epochs": 1}, DATA, 0.05), ({"epochs": 1}, [-1], 0.1), ({"total_tokens": 99}, [-1], 0.05)],
+)
+def test_a_new_site_takes_the_fleets_rate_unless_it_has_passes_of_its_own(length, data, expected):
+    with synchronizer(num_learners=1, **length) as fleet:
+        first, second = (Site(fleet, lambda x: linear(x, NUM_BATCHES), name) for name in "ab")
+        first.run("step", killed_at=(0, NUM_BATCHES // 2))
+        second.run("step", killed_at=(0, 1), data=data)
+    assert second.rates[0] == [pytest.approx(expected, abs=0.003)]
