@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 from math import inf
 from pathlib import Path
 from typing import Final
 
 from decoupled_diloco.config.fields import Group, check_limits, choice, same_as, setting
+from decoupled_diloco.config.loading import ENV_PREFIX
 from decoupled_diloco.errors import EXIT_TOLD_TO_LEAVE, Reason, UsageError
 from decoupled_diloco.rpc.channel import parse_address
 from decoupled_diloco.rpc.stripes import MAX_CONNECTIONS
@@ -46,8 +48,8 @@ class PassedSettings:
     )
     checkpoints: Path | Url | None = setting(
         None,
-        "directory or URL of the learners' own checkpoints; if unset, the run directory under "
-        "diloco run, for a command, or with recover = checkpoint, and otherwise off",
+        "directory or URL of the learners' own checkpoints; if unset, the run directory, and off "
+        "in a script without a launcher",
         Group.SAVING,
     )
     checkpoint_every_s: float = setting(
@@ -225,6 +227,12 @@ class LearnerSettings(ClientSettings, LauncherSettings):
         bounds=(0, 255),
     )
     log_format: str = choice("text", "format of the log", of=LOG_FORMATS)
+
+    def find_default_checkpoints(self, environ: Mapping[str, str]) -> Path | None:
+        """Returns their folder in the run directory, unless a variable decides on checkpoints."""
+        # An empty variable turns them off, as in a pod whose run directory is temporary.
+        is_off = self.recover == "params" or f"{ENV_PREFIX}CHECKPOINTS" in environ
+        return None if is_off else self.run_dir.absolute() / "checkpoints"
 
     def __post_init__(self) -> None:
         read_addresses(self.address)

@@ -225,10 +225,8 @@ def _variables(settings: LearnerSettings, given: frozenset[str]) -> dict[str, st
         if x.name in {*given, "address", "recover"} or getattr(settings, x.name) != x.default
     }
     variables = {**os.environ, **setting_variables(passed)}
-    if settings.recover != "params":
-        # An empty variable turns checkpoints off, as in a pod whose run directory is temporary.
-        folder = settings.run_dir.absolute() / "checkpoints"
-        variables.setdefault(f"{ENV_PREFIX}CHECKPOINTS", str(folder))
+    if folder := settings.find_default_checkpoints(variables):
+        variables[f"{ENV_PREFIX}CHECKPOINTS"] = str(folder)
     for name in _CONSUMED:
         variables.pop(ENV_PREFIX + name.upper(), None)
     return variables | command_variables(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import os
 import time
 from collections.abc import Callable
 from contextlib import closing
@@ -71,7 +72,7 @@ class Trainer:
         settings = self._settings
         if isinstance(settings.snapshots, Url):
             objects.check_writable(settings.snapshots)
-        in_run = settings.run_dir / "checkpoints" if settings.recover == "checkpoint" else None
+        checkpoints = settings.checkpoints or settings.find_default_checkpoints(os.environ)
         learner = Learner(
             self._model,
             learner_id=settings.learner_id,
@@ -81,7 +82,7 @@ class Trainer:
             join_timeout_s=settings.join_timeout_s,
             journal=self._journal,
             # This loop does its own pacing.
-            _environ=replace(settings, checkpoints=settings.checkpoints or in_run, pace=0, slow=1),
+            _environ=replace(settings, checkpoints=checkpoints, pace=0, slow=1),
         )
         trackers_of = partial(Trackers, folder=settings.run_dir, name=settings.learner_id)
         with learner, trackers_of(learner, settings.tracker) as trackers:
