@@ -16,7 +16,7 @@ import learner_client
 from learner_client import Learner
 from tests.support.documents import ROOT, blocks, page, run_shell
 from tests.support.learner.learner_kit import descend, make_model
-from tests.support.learner.served_synchronizer import served
+from tests.support.learner.published_kit import synchronizer
 
 README, LOOP, TUTORIAL = (
     (ROOT / name).read_text(encoding="utf-8")
@@ -72,7 +72,7 @@ def test_the_loops_of_the_manual_count_every_step(name, marker, monkeypatch):
     model = make_model()
     optimizer = torch.optim.AdamW(model.parameters())
     names = {"model": model, "optimizer": optimizer, "loader": iter(torch.ones(3, 4))}
-    with served() as running:
+    with synchronizer(num_learners=1, epochs=1) as running:
         monkeypatch.setenv("DILOCO_ADDRESS", running.address)
         monkeypatch.setenv("DILOCO_LEARNER_ID", "a")
         names["train_step"] = lambda _: descend(model, optimizer)
