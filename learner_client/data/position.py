@@ -37,12 +37,14 @@ class DataPosition(LoadedPosition):
         encoded: the record as of the last inner step.
         has_new_data: whether a branch's first step read only data that its parent has not; None
             before that step, and in any other run.
+        batches_per_step: for the records of this process; see `Record`.
     """
 
     def __init__(self, warn: Warn = log_warning) -> None:
         super().__init__(warn)
         self.encoded = EncodedPosition()
         self.has_new_data: bool | None = None
+        self.batches_per_step = 1
         self._warn = warn
         self._encoder = RecordEncoder()
         self._loaders: RecordedLoaders | None = None
@@ -99,6 +101,7 @@ class DataPosition(LoadedPosition):
             positions = self._list_positions()
             counts = self.sources.to_record()
             record = Record(positions, counts, self.trainer, joined.run_uid, joined.shard)
+            record = record._replace(batches_per_step=self.batches_per_step)
             if self.has_new_data is None and self.is_inherited:
                 self.has_new_data = has_only_new_data(record, self.loaded_record)
         else:

@@ -166,6 +166,7 @@ class Record(NamedTuple):
         shard: the data shard; None if it is unknown.
         is_skipped_to: whether a restore with ``--skip-data`` has set the model back but kept this
             position, so that the data in between is not trained again.
+        batches_per_step: the most batches of a divided loader that a step has taken.
     """
 
     positions: list[LoaderPosition]
@@ -174,6 +175,7 @@ class Record(NamedTuple):
     run_uid: str = ""
     shard: int | None = None
     is_skipped_to: bool = False
+    batches_per_step: int = 1
 
     @classmethod
     def read(cls, encoded: EncodedPosition, local_step: int = 0) -> Self:
@@ -205,6 +207,7 @@ class Record(NamedTuple):
             run_uid=starts["run_uid"],
             shard=starts["shard"],
             is_skipped_to=_RESTORED in places,
+            batches_per_step=places.get("batches_per_step", 1),
         )
 
 
@@ -217,14 +220,21 @@ class RecordEncoder:
 
     def encode(self, record: Record) -> EncodedPosition:
         """Returns the record as JSON, without the loaders' ``state``."""
-        if not (record.positions or record.sources or record.trainer):
+        accumulates = record.batches_per_step > 1
+        if not (record.positions or record.sources or record.trainer or accumulates):
             return _EMPTY
         starts = [x.start for x in record.positions]
         if (starts, record.run_uid, record.shard) != self._starts_key:
             self._starts_key = starts, record.run_uid, record.shard
             self._starts_json = _encode_starts(record)
         rows = [[*x.place, x.most_per_step, x.fewest_per_step] for x in record.positions]
-        places = {"marks": rows, "sources": record.sources, "trainer": record.trainer}
+        places: dict[str, Any] = {
+            "marks": rows,
+            "sources": record.sources,
+            "trainer": record.trainer,
+        }
+        if accumulates:
+            places["batches_per_step"] = record.batches_per_step
         return EncodedPosition(self._starts_json, json.dumps(places))
 
 

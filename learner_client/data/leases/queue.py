@@ -52,11 +52,13 @@ class StreamPlace(NamedTuple):
         first: the position before which it does not go back; 0 if it does.
         stop: the position at which the script's passes end; 0 until it has been there.
         estimate: the items that the stream states to have in an epoch, or 0.
+        reach: the items that it keeps, and so can still give after later ones.
     """
 
     first: int = 0
     stop: int = 0
     estimate: int = 0
+    reach: int = 0
 
 
 @dataclass(slots=True)
@@ -178,7 +180,7 @@ class LeaseQueue:
         """Returns a request for one lease."""
         first = self.stream.first
         if first:  # The leases that it holds come before the one that it asks for.
-            first = max([first, *(held.lease.stop for held in self._held)])
+            first = max([first, *(held.lease.stop - self.stream.reach for held in self._held)])
         self._requested_stop = self.stop
         if self.epochs and (per_batch := round(self.per_batch)):
             num_samples += -num_samples % per_batch  # Then only a pass's last batch is partial.
@@ -368,6 +370,8 @@ class LeaseQueue:
         epoch, end = source.find_epoch(last)
         if steps is None and epoch:
             return math.inf
+        if self.share == 1 and not epoch:  # A peer would repeat the data before all of it is read.
+            steps = 0
         num_own = sum(stops) - sum(starts)
         margin = 1 if source.leases_end_with_epoch else _SHARE_MARGIN
         of_epoch = (end - last) * num_own // (margin * (last - min(starts)))
