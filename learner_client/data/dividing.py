@@ -18,7 +18,9 @@ rank a part, they all get the same positions, each in its own part.
 
 from __future__ import annotations
 
+import itertools
 import math
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Final, NamedTuple, Protocol, TypeVar
@@ -34,6 +36,7 @@ from learner_client.data.leased_data import LeasedData
 from learner_client.data.leases.queue import StreamPlace
 from learner_client.data.leases.samples import Index, deal
 from learner_client.data.loaders import inspection
+from learner_client.data.loaders.draws import Generators
 from learner_client.data.mixture import Mixture
 from learner_client.data.walker import Walker
 
@@ -101,6 +104,9 @@ class Division:
     _epoch: int | None = None
     _stop: int = 0
     _num_ends: int = 0
+    _num_left_over: int = 0
+    """The samples of the partial batch with which the newest draw has ended."""
+    _num_to_drop: int = 0
     _mixture: Mixture = field(init=False)
 
     def __post_init__(self) -> None:
@@ -108,6 +114,8 @@ class Division:
 
     def __iter__(self) -> Iterator[Any]:
         while True:
+            if self.is_grouped and len(set(self.sizes)) == 1:  # A script may ramp its batch size.
+                self.sizes = [self.loader.batch_sampler.batch_size] * len(self.sizes)
             drawn, num_epochs = self.fleet.on_root(self._draw)
             if drawn is None:
                 return
@@ -127,8 +135,16 @@ class Division:
         """Returns the positions of all ranks' next batch, and the source's goal in epochs."""
         if self.walker is not None and self.source.is_endless:
             first = self.walker.find_first(self._stop)
-            data.describe_stream(self.source, StreamPlace(first, self._stop, self.estimate))
-        drawn = data.batch(sum(self.sizes), mixture=self._mixture, is_whole=self.drops_last)
+            place = StreamPlace(first, self._stop, self.estimate, self.walker.reach)
+            data.describe_stream(self.source, place)
+        elif self._num_to_drop:  # Or else this pass would have these samples twice.
+            data.batch(self._num_to_drop, mixture=self._mixture)
+        self._num_to_drop = self._num_left_over = 0
+        drawn = data.batch(sum(self.sizes), mixture=self._mixture)
+        if drawn and self.drops_last and len(drawn) < sum(self.sizes):
+            data.take_back(len(drawn))  # A lost site's samples may yet fill this batch.
+            self._num_left_over = len(drawn)
+            drawn = None
         return drawn, data.goal_of(self.source)
 
     def _turns_epoch(self, drawn: list[Index]) -> bool:
@@ -168,6 +184,7 @@ class Division:
     def begin_pass(self) -> None:
         """Forgets where the previous call of ``batches`` has ended."""
         self._stop = 0
+        self._num_to_drop = self._num_left_over
 
 
 class DividedCursor(LeasedCursor[T]):
@@ -226,7 +243,9 @@ class Divider:
         self._ends: dict[str, list[int]] = {}
         """By the name of a stream's source, its `Walker.ends`."""
 
-    def open(self, loader: Iterable[T], shuffle_seed: int | None) -> LeasedCursor[T] | None:
+    def open(
+        self, loader: Iterable[T], shuffle_seed: int | None, *, is_restarting: bool
+    ) -> LeasedCursor[T] | None:
         """Returns a cursor over a loader's leased batches; None if the run has no room for it."""
         length = inspection.length_of(loader)
         known_length, division = self._known.pop(id(loader), (-1, None))
@@ -235,6 +254,8 @@ class Divider:
             division = self._divide_samples(loader, shuffle_seed, recorded)
             if division is None and len(recorded) >= MAX_SOURCES // 2:
                 return None  # Its generator gives other batches in every process or call.
+            if division is None and is_restarting and is_map_style(loader):
+                division = self._continue_items(loader, {x.name for x in recorded})
             opened = division or self._divide_items(loader)
             if isinstance(opened, LeasedCursor):
                 return opened
@@ -280,6 +301,25 @@ class Divider:
         drops_last = getattr(getattr(loader, "batch_sampler", None), "drop_last", False)
         is_grouped = getattr(loader, "batch_sampler", None) is not None
         return Division(self._fleet, loader, source, sizes, is_grouped, drops_last)
+
+    def _continue_items(self, loader: Any, names: set[str]) -> Division | None:  # noqa: ANN401
+        """Returns a division that continues a recorded source; None if the loader has other items.
+
+        A script may have told its sampler to leave out the trained samples in its next pass. The
+        leases know better which these are, and the pass after that one shows the source.
+        """
+        items, _ = _find_items(loader)
+        saved = inspection.SavedAttributes([items])
+        for _ in range(2):
+            opened = self._divide_items(loader)
+            if isinstance(opened, Division) and opened.source.name in names:
+                return opened
+            if not (isinstance(opened, Division) and (length := inspection.length_of(items))):
+                break
+            with Generators(loader).preserve_global():
+                deque(itertools.islice(items, length + 1), maxlen=0)
+        saved.restore()
+        return None
 
     def _divide_items(self, loader: Any) -> Division | LeasedCursor[Any]:  # noqa: ANN401
         """Returns a division by a walker, or a plain cursor if the loader draws leases itself."""

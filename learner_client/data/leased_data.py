@@ -199,7 +199,6 @@ class LeasedData:
         shuffle_seed: int | None = None,
         give_up: Callable[[], bool] | None = None,
         mixture: Mixture | None = None,
-        is_whole: bool = False,
     ) -> list[Index] | None:
         """Returns ``num_samples`` (epoch, index) pairs, or None once the run has ended.
 
@@ -212,7 +211,6 @@ class LeasedData:
             shuffle_seed: as for ``indices``.
             give_up: polled while waiting. If it returns True, this call returns None.
             mixture: named sources to draw from, instead of ``length`` and ``shuffle_seed``.
-            is_whole: whether to return None instead of a partial batch.
 
         Raises:
             UsageError, DilocoError: as ``indices``.
@@ -224,9 +222,6 @@ class LeasedData:
                 taken = self.take(
                     num_samples, length=length, shuffle_seed=shuffle_seed, mixture=mixture
                 )
-                if taken is not None and is_whole and len(taken) < num_samples:
-                    self.take_back(len(taken))
-                    return None
                 if taken is not None:
                     return taken or None
                 if give_up is not None and give_up():

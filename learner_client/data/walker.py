@@ -3,19 +3,26 @@
 Every site runs through the same sequence, and drops the items that it has not leased. For that, the
 sequence must not depend on the script's seed or on what else draws random numbers, such as dropout.
 While the walker reads, it therefore swaps in random generators of its own, seeded by the epoch.
+
+Of a stream, it keeps copies of the newest items. It can thus take over those of a lost site without
+reading the epoch again, which an iterator would not even allow.
 """
 
 from __future__ import annotations
 
 import contextlib
+import copy
 import itertools
 import random
+import sys
 import time
 from bisect import bisect_right
-from collections.abc import Iterable, Iterator, Sequence
+from collections import OrderedDict
+from collections.abc import Iterable, Iterator, Mapping, MutableMapping, Sequence
 from typing import Any, Final
 
 import numpy as np
+import torch
 from torch.utils.data import DataLoader
 
 from learner_client.data.cursor import empty_loader_error, loader_parts, set_epoch
@@ -24,6 +31,10 @@ from learner_client.data.loaders.inspection import SavedAttributes
 
 _CHEAP_REWIND_S: Final = 10.0
 _KEPT_EPOCHS: Final = 4
+_KEPT_BYTES: Final = 64 << 20
+_MAX_KEPT: Final = 4096
+_OBJECT_BYTES: Final = 1 << 20
+"""The assumed size of an object of an unknown class."""
 
 
 class Walker:
@@ -39,6 +50,7 @@ class Walker:
 
     Attributes:
         ends: the position after each epoch that has been read to its end.
+        reach: the items before its position that it is sure to have kept, also on other ranks.
     """
 
     def __init__(
@@ -51,6 +63,8 @@ class Walker:
         is_permutation: bool = False,
     ) -> None:
         self.ends: list[int] = []
+        self.reach = 0
+        self._kept: OrderedDict[int, Any] = OrderedDict()
         self._loader = loader
         self._source = items
         self._length = length
@@ -73,12 +87,12 @@ class Walker:
     def find_first(self, stop: int) -> int:
         """Returns the first position worth leasing, or 0 if it may go back for any.
 
-        Going back for the batches of a lost site means reading the epoch again. If that takes long,
-        they are left to a site that restarts, or until the walker has reached its ``stop``.
+        Going back beyond its `reach` means reading the epoch again. If that takes long, such items
+        are left to a site that restarts, or until the walker has reached its ``stop``.
         """
-        if self.is_one_shot:
-            return stop or self._position
-        return 0 if stop or self._epoch_s < _CHEAP_REWIND_S else self._position
+        if not self.is_one_shot and (stop or self._epoch_s < _CHEAP_REWIND_S):
+            return 0
+        return max(self._position - self.reach, self._find_start(self._epoch))
 
     def peek(self, count: int) -> list[Any]:
         """Returns the first items, which `read` and `release` still give. Call it before those."""
@@ -86,6 +100,8 @@ class Walker:
             items = self._items or self._begin(0)
             head = list(itertools.islice(items, count))
         self._items = itertools.chain(head, items)
+        if not self._length:
+            self.reach = min(_KEPT_BYTES * len(head) // (_count_bytes(head) or 1), _MAX_KEPT) // 2
         return head
 
     def release(self) -> Iterator[Any] | None:
@@ -130,6 +146,8 @@ class Walker:
     def _find(self, position: int, num_epochs: int) -> list[Any]:
         """Returns the item at a position as a list, which is empty after the last epoch."""
         while not 0 < self.find_stop(num_epochs) <= position:
+            if position in self._kept:
+                return [_copy(self._kept[position])]
             epoch = bisect_right(self.ends, position)
             is_elsewhere = epoch != self._epoch or position < self._position
             if self._items is None or (is_elsewhere and not self.is_one_shot):
@@ -139,7 +157,12 @@ class Walker:
             item = list(itertools.islice(self._items, 1))
             if not item:
                 self._end_epoch()
-            elif self._position > position:
+                continue
+            if self.reach:
+                self._kept[self._position - 1] = _copy(item[0])
+                if len(self._kept) > 2 * self.reach:
+                    self._kept.popitem(last=False)
+            if self._position > position:
                 return item
         return []
 
@@ -185,6 +208,31 @@ class Walker:
         finally:
             self._states = self._generators.states()
             self._generators.load(of_script)
+
+
+def _count_bytes(item: object) -> int:
+    """Estimates the memory of a batch."""
+    if isinstance(item, torch.Tensor):
+        return item.numel() * item.element_size()
+    if isinstance(item, np.ndarray):
+        return item.nbytes
+    if isinstance(item, list | tuple | Mapping):
+        return sum(map(_count_bytes, item.values() if isinstance(item, Mapping) else item))
+    is_simple = isinstance(item, str | bytes | int | float | np.generic | None)
+    return sys.getsizeof(item) if is_simple else _OBJECT_BYTES
+
+
+def _copy(item: object) -> object:
+    """A stream may reuse its buffer, a script may edit a batch, and a worker's holds a file."""
+    if isinstance(item, torch.Tensor):
+        return item.clone()
+    if isinstance(item, np.ndarray):
+        return item.copy()
+    if isinstance(item, MutableMapping):
+        own = copy.copy(item)
+        own.update({key: _copy(value) for key, value in item.items()})
+        return own
+    return type(item)(map(_copy, item)) if type(item) in (list, tuple) else item
 
 
 def _replace_seeds(sampler: object, seed: int) -> None:

@@ -28,7 +28,7 @@ from learner_client.data.cursor import Cursor, LeasedCursor, empty_loader_error,
 from learner_client.data.dividing import DividedCursor, Divider, Fleet, is_map_style
 from learner_client.data.leased_data import LeasedData
 from learner_client.data.loaders import inspection
-from learner_client.data.loaders.reader import MANY_STEPS, Reader
+from learner_client.data.loaders.reader import Reader
 from learner_client.services.script import Script
 from learner_client.step.rest import Outcome
 
@@ -94,6 +94,8 @@ class Passes:
         self._divider = Divider(fleet)
         self._calls: weakref.WeakSet[Call[Any]] = weakref.WeakSet()
         self._asked_at = 0
+        self._has_trained_so = False
+        """Whether the last step was in training mode. Some scripts train after ``eval()``."""
 
     def open(
         self,
@@ -142,21 +144,31 @@ class Passes:
             # They may hold pairs, as for zip(), which separate leases would tear apart.
             for other in sorted(alike, key=lambda other: other.number):
                 other.record()
-        elif torch.is_grad_enabled():
-            call.cursor = self._divider.open(call.loader, call.shuffle_seed)
+        elif torch.is_grad_enabled() and (self._is_in_training_mode or not self._has_trained_so):
+            is_restarting = self.script.position.is_restarting
+            call.cursor = self._divider.open(
+                call.loader, call.shuffle_seed, is_restarting=is_restarting
+            )
         else:  # An evaluation reads all its batches, and trains none.
             call.epochs = 0.0
         if call.cursor is None:
             call.record()
 
+    @property
+    def _is_in_training_mode(self) -> bool:
+        return getattr(self.script.model, "training", False)
+
     def before_step(self) -> None:
         """Tells the leases how many of the batches so far this step has trained."""
         self.is_complete = False
         session = self.script.session
+        self._has_trained_so = self._is_in_training_mode
+        position = self.script.position
         num_ahead = 0
         for call in list(self._calls):
             if isinstance(cursor := call.cursor, DividedCursor):
                 call.undo_skip()
+                position.batches_per_step = max(position.batches_per_step, call.num_given)
                 size = (call.num_given - call.num_ahead) * sum(cursor.division.sizes)
                 call.samples_per_step = max(call.samples_per_step, size)
                 self.samples_per_step = call.samples_per_step if size > 0 else self.samples_per_step
@@ -266,6 +278,9 @@ class Call(Cursor[T]):
         """Like `next_batch`, but raises StopIteration as soon as this site has no batch left."""
         cursor = self.cursor
         assert cursor is not None, "begun"
+        walker = cursor.division.walker if isinstance(cursor, DividedCursor) else None
+        if walker is not None and walker.is_one_shot and self.num_given >= walker.reach:
+            self.undo_skip()  # Any later, it could not give these batches again.
         is_counted = self.epochs and isinstance(cursor, Reader)
         batch = self._next_recorded(cursor) if is_counted else cursor.next_batch()  # type: ignore[arg-type]
         self.num_given += 1
@@ -317,16 +332,22 @@ class Call(Cursor[T]):
         """Takes the batches back if a restarted script drops those that it has trained before.
 
         The leases hold only untrained samples, so those would be lost. The sign is that the script
-        has taken far more batches than a step needs, before its first. Returns whether that is so.
+        has taken more batches before its first step than any step before the restart took.
+
+        Returns:
+            Whether it has taken them back.
         """
         position = self._passes.script.position
         cursor = self.cursor
         if not (isinstance(cursor, DividedCursor) and position.is_restarting):
             return False
-        self._num_dropped += self.num_given
-        is_skipping = self.num_given > MANY_STEPS and not isinstance(self.loader, Iterator)
-        if not is_skipping or self._num_dropped > _MAX_ACCUMULATED * position.joined.local_step:
+        num_dropped = self._num_dropped + self.num_given
+        per_step = position.loaded_record.batches_per_step
+        # A loop that never steps must come to an end.
+        most = max(per_step, _MAX_ACCUMULATED) * (position.joined.local_step + 1)
+        if not (self.num_given and per_step < num_dropped <= most):
             return False
+        self._num_dropped = num_dropped
         cursor.restart()
         self._passes.fleet.on_root(LeasedData.take_back)
         self.num_given = 0
