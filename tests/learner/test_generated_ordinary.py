@@ -13,12 +13,30 @@ import pytest
 from tests.support.learner.generated.ordinary.recipes import SCHEDULE_STEPS, Recipe, drawn
 from tests.support.learner.generated.ordinary.verdicts import judge
 from tests.support.learner.generated.pretraining.recipes import LAST_RATE
+from tests.support.learner.generated.verdicts import RIGHT, tracing
 
 RECIPE = Recipe(batch_size=8, schedule="own")
 KILL = {"kind": "SIGKILL", "sites": ["b"], "mark": 40}
 SAMPLES = random.Random(0).sample(RECIPE.list_rows("a"), len(RECIPE.list_rows("a")))
 BATCHES = [SAMPLES[first : first + 8] for first in range(0, len(SAMPLES), 8)]
 REFUSAL = "site b: UsageError: DATA_MISMATCH: the stream has another order here; seed it alike"
+
+
+@pytest.fixture(scope="module")
+def trace_of():
+    with tracing("ordinary") as trace_of:
+        yield trace_of
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(
+    ("seed", "trait"), [(7, "sites: with an island"), (103, "loader: generator function")]
+)
+def test_a_fleet_merges_its_samples_once_through_faults(trace_of, seed, trait):
+    recipe = drawn(seed)
+    assert trait in recipe.traits
+    verdict = judge(recipe, trace_of(seed))
+    assert verdict.kind == RIGHT, f"{recipe}: {verdict}"
 
 
 def make_trace(batches=BATCHES, *, faults=(), absent=(), half=(), restarts_at=None, **changes):

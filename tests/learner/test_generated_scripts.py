@@ -8,7 +8,7 @@ from __future__ import annotations
 import pytest
 
 from tests.support.learner.generated.chains.recipes import NUM_STEPS, Recipe, drawn
-from tests.support.learner.generated.chains.verdicts import judge
+from tests.support.learner.generated.chains.verdicts import judge, judge_run
 from tests.support.learner.generated.verdicts import RIGHT, WRONG, tracing
 
 IN_ORDER = list(range(NUM_STEPS))
@@ -49,4 +49,6 @@ def made_up(samples=IN_ORDER, rates=IN_ORDER, final=NUM_STEPS, warnings=()):
     ],
 )
 def test_the_judge_allows_one_sync_and_no_warning_excuses_more(loader, trace, kind):
-    assert judge(Recipe(loader=loader), trace | {"oracle": made_up()["events"]}).kind == kind
+    for is_leased in (False, True):
+        verdict = judge_run(Recipe(loader=loader), trace, made_up()["events"], is_leased=is_leased)
+        assert verdict.kind == kind

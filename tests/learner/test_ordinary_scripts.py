@@ -1,10 +1,15 @@
-"""A generated script sees the same with a learner as without one, across restarts and branches."""
+"""A generated script sees the same with a learner as without one, across restarts and branches.
+
+These runs have fixed shards, which keep the loader's exact order. The generated chains and ordinary
+scripts try the same kinds of loop with leases.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import dataclasses
+import functools
 import json
 import os
 import shutil
@@ -24,6 +29,8 @@ from tests.support.synchronizer.shard_kit import running
 from tests.support.tiers import for_release
 
 pytestmark = pytest.mark.asyncio
+
+on_shards = functools.partial(make_settings, data_mode="shards")
 
 
 def seeds(first, *orders, num_rounds=4):
@@ -80,7 +87,7 @@ class Launcher:
 @contextlib.asynccontextmanager
 async def launching(folder, *, merges=False):
     """Without a quorum there are no updates, so even the weights must equal the plain ones."""
-    settings = make_settings(
+    settings = on_shards(
         num_learners=2, quorum=1 if merges else 2, startup_wait_s=0.0, total_global_steps=10**6
     )
     async with serving(settings=settings) as fleet:
@@ -145,7 +152,7 @@ async def test_a_killed_script_continues_its_data(tmp_path, seed):
 @contextlib.asynccontextmanager
 async def stored_run(folder, run_id="main", name="a", num_learners=1, **changes):
     """Starts a synchronizer on its store, and a launcher that has no files of earlier ones."""
-    settings = make_settings(
+    settings = on_shards(
         run_id=run_id, num_learners=num_learners, quorum=1, startup_wait_s=0.0, **changes
     )
     shutil.rmtree(folder / "checkpoints", ignore_errors=True)

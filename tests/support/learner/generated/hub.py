@@ -106,6 +106,10 @@ class Hub:
         """Whether a starting learner waits for a peer to copy its state."""
         return self._call("awaits_donor")
 
+    def is_waiting(self, learner_id):
+        """Whether a learner cannot go on before the others do."""
+        return self._call("is_waiting", learner_id)
+
     def begin_snapshot(self):
         """Asks for a snapshot of the next round."""
         self._call("begin_snapshot")
@@ -197,6 +201,14 @@ class _Runs:
     async def awaits_donor(self):
         recoveries = self._engine.core._recoveries._recoveries.values()
         return any(x.phase is Phase.ASKED and not x.is_copying for x in recoveries)
+
+    async def is_waiting(self, learner_id):
+        state, meetings = self._engine.core.state, self._engine.meetings
+        learner = state.roster.find(learner_id)
+        if learner is None or not state.settings.epochs or await self.awaits_donor():
+            return True
+        meeting = meetings._place_of(learner).meeting
+        return bool(meeting) and not meetings._is_over(meeting, learner)
 
     async def begin_snapshot(self):
         self._earlier_snapshot = self._engine.snapshots.complete

@@ -14,20 +14,27 @@ _MAX_JOBS = 8
 
 
 def trace_in(folder, recipe, hub):
-    """Returns the logs of a script and of its oracle, and the run's warnings."""
-    trace = _trace_run(folder / "run", recipe, hub)
-    if recipe.rereads_data:
-        calm = dataclasses.replace(recipe, interruptions=())
-        trace["undisturbed"] = _trace_run(folder / "undisturbed", calm, hub)["events"]
+    """Returns the logs of a script on a fixed shard, with leases, and of its oracle."""
+    trace = {mode: _trace_mode(folder / mode, recipe, mode, hub) for mode in ("shards", "leases")}
     (plain := folder / "oracle").mkdir()
     for _ in recipe.plan if recipe.progress == "one job each" else [None]:
         _run_job(recipe, plain, None, {}, None)
     return trace | {"oracle": read_log(plain)}
 
 
-def _trace_run(folder, recipe, hub):
-    folder.mkdir()
-    with hub.serving(folder, recipe.run_settings) as address:
+def _trace_mode(folder, recipe, mode, hub):
+    settings = recipe.run_settings | ({"data_mode": mode} if mode == "shards" else {})
+    trace = _trace_run(folder / "run", recipe, settings, hub)
+    # With leases, any further loader over the same data continues it.
+    if recipe.rereads_data or (mode == "leases" and "batch" in recipe.stages):
+        calm = dataclasses.replace(recipe, interruptions=())
+        trace["undisturbed"] = _trace_run(folder / "undisturbed", calm, settings, hub)["events"]
+    return trace
+
+
+def _trace_run(folder, recipe, settings, hub):
+    folder.mkdir(parents=True)
+    with hub.serving(folder, settings) as address:
         variables = {"DILOCO_ADDRESS": address, "DILOCO_LEARNER_ID": "a"}
         if recipe.declares:
             variables["DILOCO_AUTOMATIC"] = "declared"

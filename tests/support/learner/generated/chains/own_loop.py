@@ -134,6 +134,10 @@ class Script:
         begins_alike = not num_done and (recipe.loader == "collate" or "batch" in recipe.stages)
         begins_alike &= recipe.loader not in ENDLESS
         is_stated = self.job.declares and (recipe.positioning != "none" or begins_alike)
+        if not self.job.is_plain and learner.settings.data_mode == "shards":
+            # A fixed shard can neither take back an iterator's batches, nor tell such stages apart.
+            is_stated |= (recipe.positioning, recipe.loader) == ("by hand", "iterator")
+            is_stated |= recipe.positioning == "sampler once" and "batch" in recipe.stages
         batches = learner.batches(loader, start=0) if is_stated else learner.batches(loader)
         if recipe.positioning == "by hand":
             return itertools.islice(batches, num_done, None)

@@ -84,8 +84,6 @@ class Recipe:
     """The run's setting ``recipe``, which it names only if that is not the default."""
     declares: bool = False
     """Whether it passes ``automatic="declared"``, and the arguments that 0.8.0 needed with that."""
-    has_shards: bool = False
-    """Whether the run overrides its ``data_mode``."""
 
     @property
     def plan(self):
@@ -114,8 +112,6 @@ class Recipe:
     def run_settings(self):
         """Without a length, the run is open-ended, as at a hub that is started by hand."""
         settings = {"recipe": "classic"} if self.run_recipe == "classic" else {}
-        if self.has_shards:
-            settings["data_mode"] = "shards"
         if self.length == "tokens":
             settings["total_tokens"] = NUM_STEPS * self.step_samples
         if self.length == "rounds":
@@ -124,7 +120,7 @@ class Recipe:
 
     @property
     def traits(self):
-        has_overrides = self.declares or self.has_shards or self.run_recipe == "classic"
+        has_overrides = self.declares or self.run_recipe == "classic"
         return [
             f"overrides: {'some' if has_overrides else 'none'}",
             *(f"{name}: {getattr(self, name)}" for name in ("trainer", "positioning", "schedule")),
@@ -178,7 +174,6 @@ def drawn(seed):
         recipe,
         run_recipe=draw.choice(["fast", "classic"]),
         declares=draw.random() < 0.7,
-        has_shards=draw.random() < 0.7,
     )
 
 

@@ -3,6 +3,9 @@
 The oracle is the same script, undisturbed and without a learner. A trace may differ from it by one
 sync's worth. Only a script that `Recipe.rereads_data` has its samples compared
 with those of an undisturbed run with a learner.
+
+Each script runs on a fixed shard, and again with leases, which are the default. There the run
+chooses the shuffle, and each interruption may repeat the steps of its own sync.
 """
 
 from __future__ import annotations
@@ -16,8 +19,16 @@ from tests.support.learner.generated.verdicts import FAILED, RIGHT, WRONG, Verdi
 
 
 def judge(recipe, trace):
-    events, expected = trace["events"], trace["oracle"]
+    expected = trace["oracle"]
     assert not _having(expected, "error"), f"the script is wrong by itself: {expected[-1]}"
+    on_shard = judge_run(recipe, trace["shards"], expected, is_leased=False)
+    if not on_shard.is_right:
+        return on_shard._replace(differences=["on a fixed shard", *on_shard.differences])
+    return judge_run(recipe, trace["leases"], expected, is_leased=True)
+
+
+def judge_run(recipe, trace, expected, *, is_leased):
+    events = trace["events"]
     warnings = sorted({warning["reason"] for warning in trace["warnings"]})
     if errors := _having(events, "error"):
         return Verdict(FAILED, [errors[0]["error"][:300]], warnings)
@@ -25,7 +36,7 @@ def judge(recipe, trace):
     calm = _having(trace.get("undisturbed", ()), "samples")
     differences = [
         *_step_differences(steps, planned),
-        *_sample_differences(recipe, steps, calm or planned),
+        *_sample_differences(recipe, steps, calm or planned, is_leased),
         *_rate_differences(steps, planned),
         *_file_differences(recipe, events, expected),
     ]
@@ -41,17 +52,23 @@ def _step_differences(steps, planned):
         yield f"{len(steps)} steps instead of {len(planned)}"
 
 
-def _sample_differences(recipe, steps, planned):
+def _sample_differences(recipe, steps, planned, is_leased):
     """Compares the samples so far after every step, so that a later epoch hides no fault."""
     trained, wanted = Counter(), Counter()
-    distance = _distance_in_any_order if recipe.loader in SEEDED_BY_CHANCE else _distance
+    is_any_order = recipe.loader in SEEDED_BY_CHANCE or (
+        is_leased and recipe.loader == "distributed"
+    )
+    distance = _distance_in_any_order if is_any_order else _distance
     worst, worst_step = 0, 0
     for number, (step, plan) in enumerate(zip(steps, planned, strict=False), 1):
         trained.update(step["samples"])
         wanted.update(plan["samples"])
         if (found := distance(trained, wanted)) > worst:
             worst, worst_step = found, number
-    allowed = SYNC_STEPS * max(len(plan["samples"]) for plan in planned)
+    # A skip shows only at the step after it, whose batches are then leased again.
+    per_fault = SYNC_STEPS + (recipe.positioning == "by hand")
+    num_steps = max(per_fault * len(recipe.interruptions) * is_leased, SYNC_STEPS)
+    allowed = num_steps * max(len(plan["samples"]) for plan in planned)
     if worst > allowed:
         yield f"{worst} samples differ by step {worst_step}, and {allowed} may"
 

@@ -24,6 +24,7 @@ from tests.support.learner.generated.sites import Job, JobError
 
 _ROUNDS_AWAY = 2
 _PATIENCE_S = 20.0
+_RETURN_S = 10.0
 _JOIN_S = 2.0
 """The others wait this long for the first step of a site that is not computing."""
 
@@ -109,6 +110,7 @@ class Conductor:
     def _train_round(self):
         num_steps = len(self.steps)
         for turn in range(ROUND_STEPS):
+            self._await_returns()
             for job in list(self._jobs.values()):
                 if turn < job.site.round_steps:
                     self._step(job)
@@ -121,6 +123,17 @@ class Conductor:
             raise JobError(f"the fleet hangs, with the sites {', '.join(self._jobs)}")
         for job in self._jobs.values():
             job.has_news(0.01)
+
+    def _await_returns(self):
+        """Lets the sites that leave a meeting load a batch, so that no round leaves them out."""
+
+        def is_settled(job):
+            return job.requests or job.has_news(0.002) or self._hub.is_waiting(job.site.name)
+
+        with contextlib.suppress(WaitError):
+            wait_for(
+                lambda: all(map(is_settled, self._jobs.values())), timeout_s=_RETURN_S, poll_s=0
+            )
 
     def _merge(self):
         stepping = {name: job.requests for name, job in self._jobs.items() if job.requests}

@@ -46,12 +46,16 @@ class Stream(data.IterableDataset):
 
 
 class EpochSampler(data.Sampler):
-    """Shuffles by a seed that the process has drawn, and by the epoch."""
+    """Shuffles by a seed that the process has drawn, and by the epoch.
+
+    Its next pass leaves out the first ``num_trained`` samples.
+    """
 
     def __init__(self, length):
         self.length = length
         self.seed = random.getrandbits(32)
         self.epoch = 0
+        self.num_trained = 0
 
     def set_epoch(self, epoch):
         self.epoch = epoch
@@ -60,7 +64,9 @@ class EpochSampler(data.Sampler):
         return self.length
 
     def __iter__(self):
-        return iter(random.Random(self.seed + self.epoch).sample(range(self.length), self.length))
+        order = random.Random(self.seed + self.epoch).sample(range(self.length), self.length)
+        yield from order[self.num_trained :]
+        self.num_trained = 0
 
 
 class Buckets(data.Sampler):
@@ -81,6 +87,10 @@ def make_data_set(recipe, numbers):
     if "stream" in recipe.loader:
         return Stream(table, shuffles=recipe.loader == "shuffled stream")
     return table
+
+
+def make_held_out(recipe):
+    return data.DataLoader(Table(recipe, range(-_HELD_OUT, 0)), recipe.batch_size)
 
 
 def make_loader(recipe, numbers, share=(0, 1)):

@@ -55,6 +55,9 @@ class Recipe:
     accumulates: int = 1
     drops_last: bool = False
     num_workers: int = 0
+    habit: str = ""
+    """The loop "evaluates" through ``batches``, "calls next" on them, or after a restart "skips"
+    the batches that it has trained, or "tells its sampler" to."""
     schedule: str = "constant"
     """Also the loop's "own", stepped "by epoch", one that is "handed" over, or "by progress"."""
     normalizes: bool = False
@@ -142,6 +145,7 @@ class Recipe:
             "loader: with workers": self.num_workers,
             "loader: with drop_last": self.drops_last,
             "loader: with noise": self.augments,
+            f"loop: {self.habit}": self.habit,
             "loop: with accumulation": self.accumulates > 1,
             "model: with BatchNorm": self.normalizes,
             f"sites: {len(self.sites)}": True,
@@ -182,7 +186,7 @@ def drawn(seed):
         normalizes=draw.random() < 0.25,
         launch=draw.choice([*["launcher"] * 16, *["by hand"] * 8, "alone"]),
     )
-    for add_part in (_add_sites, _add_loader, _add_loop, _add_events, _add_options):
+    for add_part in (_add_sites, _add_loader, _add_loop, _add_events, _add_options, _add_habit):
         recipe = dataclasses.replace(recipe, **add_part(recipe, draw))
     return recipe
 
@@ -215,9 +219,9 @@ def _add_loader(recipe, draw):
 
 def _add_loop(recipe, draw):
     is_iterator = recipe.loader == "generator function"
-    if recipe.length != "script":
+    if recipe.length != "script":  # An iterator must outlast the budget at every site.
         loop = draw.choice(["one call", "one call", "epoch loop"])
-        epochs = draw.choice([0.3, 0.8] if is_iterator else [0.3, 0.8, 1.6, 2.6])
+        epochs = draw.choice([0.3, 0.6] if is_iterator else [0.3, 0.8, 1.6, 2.6])
     else:
         loops = [*["one call"] * 5, *["epoch loop"] * 3, "two stages", "step limit"]
         loop = draw.choice(loops if is_iterator else [*loops, "epochs argument"])
@@ -263,8 +267,20 @@ def _add_options(recipe, draw):
     if recipe.needs_extras:
         overrides += ["split_data"] * (recipe.data == "common" and recipe.loader not in STREAMS)
     else:
-        overrides += ["adopt_published", *["stateful"] * (recipe.schedule == "own")]
+        # After a `break`, that call asks to discard the steps that the last sync would merge.
+        overrides += ["adopt_published"] * (recipe.loop != "step limit")
+        overrides += ["stateful"] * (recipe.schedule == "own")
         # Fixed shards return no samples that a kill has left unmerged.
         if recipe.data != "common" and not kinds & {"SIGKILL", "all are killed"}:
             overrides.append("shards")
     return changes | {"overrides": tuple(name for name in overrides if draw.random() < 0.8)}
+
+
+def _add_habit(recipe, draw):
+    if recipe.needs_extras:
+        return {}
+    habits = [*[""] * 5, "evaluates", "calls next"]
+    # On fixed shards, the chains judge a script that positions its data.
+    if recipe.loop in ("one call", "epochs argument") and "shards" not in recipe.overrides:
+        habits += ["skips", *["tells its sampler"] * 4 * (recipe.loader == "own sampler")]
+    return {"habit": draw.choice(habits)}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import abc
 import functools
+import itertools
 import os
 import random
 from pathlib import Path
@@ -14,7 +15,7 @@ from torch import nn
 from torch.distributed.tensor import DTensor
 
 from learner_client import Island, Learner
-from tests.support.learner.generated.ordinary.loaders import make_loader
+from tests.support.learner.generated.ordinary.loaders import make_held_out, make_loader
 from tests.support.learner.generated.ordinary.recipes import NUM_ROUNDS, SCHEDULE_STEPS
 from tests.support.learner.generated.pretraining import script as pretraining
 from tests.support.learner.generated.pretraining.recipes import LAST_RATE
@@ -24,6 +25,7 @@ from tests.support.learner.ordinary_scripts import seed_all
 RATES = "rates.txt"
 """The file in a site's home with the mark and the rate of each step of an own loop."""
 _MANY_EPOCHS = 5
+_EVALUATION_STEPS = 11
 
 
 class Model(pretraining.Model):
@@ -144,7 +146,11 @@ class OwnLoop(Script):
         loader = self._make_loader(stage)
         if recipe.loop != "epoch loop":
             stated = {"epochs": recipe.epochs} if recipe.loop == "epochs argument" else {}
-            self._train(self.learner.batches(loader, **stated))
+            num_trained = self.learner.local_step * recipe.accumulates
+            if recipe.habit == "tells its sampler":
+                loader.sampler.num_trained = num_trained * recipe.batch_size % len(loader.dataset)
+            batches = self.learner.batches(loader, **stated)
+            self._train(itertools.islice(batches, num_trained * (recipe.habit == "skips"), None))
             return
         for self.epoch in range(recipe.epochs if recipe.length == "script" else _MANY_EPOCHS):
             if recipe.loader == "generator function":
@@ -157,6 +163,8 @@ class OwnLoop(Script):
 
     def _train(self, batches):
         recipe = self.recipe
+        if recipe.habit == "calls next":
+            batches = _call_next(batches)
         for batch in batches:
             self.on_batch(batch)
             if len(self.batches) < recipe.accumulates:
@@ -171,5 +179,21 @@ class OwnLoop(Script):
             if recipe.schedule == "own":
                 self.scheduler.step()
             self._num_steps += 1
+            if recipe.habit == "evaluates" and not self._num_steps % _EVALUATION_STEPS:
+                self._evaluate()
             if self._num_steps == self.max_steps:
                 break
+
+    def _evaluate(self):
+        """Raises unless it gets the held-out samples from the first, as every site must."""
+        loader = make_held_out(self.recipe)
+        self._model.eval()
+        with torch.set_grad_enabled(self._num_steps % 2 == 0):
+            for own, batch in zip(loader, self.learner.batches(loader), strict=False):
+                assert own[:, 0].equal(batch[:, 0]), "an evaluation lacks samples"
+        self._model.train()
+
+
+def _call_next(batches):
+    while (batch := next(batches, None)) is not None:
+        yield batch
