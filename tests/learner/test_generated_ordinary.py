@@ -39,16 +39,18 @@ def test_a_fleet_merges_its_samples_once_through_faults(trace_of, seed, trait):
     assert verdict.kind == RIGHT, f"{recipe}: {verdict}"
 
 
-def make_trace(batches=BATCHES, *, faults=(), absent=(), half=(), restarts_at=None, **changes):
+def make_trace(
+    batches=BATCHES, *, faults=(), absent=(), half=(), restarts_at=None, pace=1, **changes
+):
     """Returns the trace of two sites that train these batches in turn.
 
     The model lacks the marks in ``absent``, and one of its fragments those in ``half``.
     """
     steps = []
     for mark, batch in enumerate(batches):
-        position = (mark - (restarts_at if restarts_at and mark >= restarts_at else 0)) // 2
+        position = int(pace * (mark - (restarts_at if restarts_at and mark >= restarts_at else 0)))
         rate = 1 - (1 - LAST_RATE) * position / SCHEDULE_STEPS
-        steps.append({"site": "ab"[mark % 2], "batches": [batch], "rate": rate})
+        steps.append({"site": "ab"[mark % 2], "batches": [batch], "rate": rate, "round": mark // 4})
     marks = range(len(steps))
     model = [[float(mark not in lacks) for mark in marks] for lacks in (absent, [*absent, *half])]
     endings = [{"site": name, "model": model, "unstepped": []} for name in "ab"]
@@ -69,7 +71,8 @@ def make_trace(batches=BATCHES, *, faults=(), absent=(), half=(), restarts_at=No
         ({"batches": [*BATCHES, [-1]]}, "1 samples are trained that no loader yields"),
         ({"batches": [sorted(SAMPLES)[n : n + 8] for n in range(0, 1157, 8)]}, "not shuffled"),
         ({"half": [143, 144]}, "2 steps are missing from a fragment"),
-        ({"faults": [KILL], "restarts_at": 40}, "the rate returns from step 19"),
+        ({"faults": [KILL], "restarts_at": 40}, "the rate returns from step 38"),
+        ({"pace": 0.5}, "is at 10.0, not from 12"),
         ({"published": [[1.0] * 145, [2.0] * 145]}, "site a ends with other weights"),
         ({"endings": make_trace()["endings"][:1]}, "site b has no final model"),
         ({"warnings": [{"reason": "DATA_REPLAYED"}]}, "a false alarm"),

@@ -18,6 +18,7 @@ from tests.support.learner.generated.ordinary.recipes import (
     SCHEDULE_STEPS,
     SHUFFLED,
     SOURCE_STRIDE,
+    STREAMS,
     WHOLE_BATCHES,
     group_rows,
 )
@@ -346,7 +347,11 @@ class _Run:
             own = [x for x in self._steps[: mark + 1] if (x.site, x.rank) == (step.site, step.rank)]
             is_added = step.site not in {site.name for site in recipe.sites}
             planned = len(own) - 1 + own[0].position * is_added
-            return planned - num_faults * sync, planned + num_faults * sync
+            first = last = planned
+            if recipe.makes_whole_passes and recipe.data == "common":
+                first, last = (max(planned, x) for x in self._find_fleet_steps(mark))
+                sync = self._sync / (recipe.step_samples * self._num_ranks[step.site])
+            return first - num_faults * sync, last + num_faults * sync
         progress = {
             "script": self._count_tokens([x for x in self._steps[:mark] if x.num_fragments])
             / self._count_tokens(self._merged),
@@ -356,6 +361,20 @@ class _Run:
         margin = (1 + num_faults) * sync + 0.01 * SCHEDULE_STEPS
         planned = min(progress, 1) * SCHEDULE_STEPS
         return round(planned - margin, 1), round(planned + margin, 1)
+
+    def _find_fleet_steps(self, mark):
+        """Returns the steps that a site would have taken alone, a sync ago and now."""
+        step = self._steps[mark]
+        size = self._recipe.step_samples * self._num_ranks[step.site]
+        earlier = [x for x in self._steps[:mark] if x.round < step.round - _NUM_FRAGMENTS]
+        first, last = (self._count_share(steps) / size for steps in (earlier, self._steps[:mark]))
+        return math.floor(first), math.ceil(last)
+
+    def _count_share(self, steps):
+        """Returns their samples. A script's own batches count as whole ones."""
+        batches = [batch for step in steps for batch in step.batches]
+        is_whole = self._recipe.loader in (*WHOLE_BATCHES, *STREAMS)
+        return len(batches) * self._recipe.batch_size if is_whole else sum(map(len, batches))
 
     def check_optimizer_state(self):
         """A site that starts while a peer trains on gets that peer's state."""
