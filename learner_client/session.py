@@ -344,8 +344,10 @@ class Session:
         with self._monitoring:
             self._buffers.before_leaving()
             is_stopped = self._process.is_terminated() or self._process.stop_signal()
-            has_passed = reason == SCRIPT_ENDED and not is_stopped and self.view.settings.epochs > 0
-            is_end = self.view.finished or has_passed
+            has_ended = reason == SCRIPT_ENDED and not is_stopped
+            is_end = self._is_training and (
+                self.view.finished or (has_ended and self.view.settings.epochs > 0)
+            )
             self.states.save_at_stop(self._distrusts_weights, is_end=is_end)
             self.leave(reason, timeout_s)
             self.states.close()

@@ -121,7 +121,7 @@ class LeasingFleet:
         while wishes := data.list_wishes():
             self._num_requests += 1
             data.on_requested()
-            for source, size in wishes.items():
+            for source, size, _, _ in wishes:
                 with self._at_leader():
                     self._leases.declare(source)
                     got = self._leases.grant(

@@ -95,6 +95,7 @@ class _LeasedWindows:
         self._setup = setup
         self._num_samples = 0
         self._next = (-1, 0)
+        self._length = setup.corpus.info.num_samples(setup.trainer.sequence_length)
         self._window_at = leased_order(
             setup.corpus, setup.trainer.sequence_length, setup.trainer.seed
         )
@@ -106,7 +107,7 @@ class _LeasedWindows:
 
     def _window(self) -> int:
         epoch, position = self.places.pop(self._num_samples, self._next)
-        if epoch < 0 or position >= self._setup.run.data_length:
+        if epoch < 0 or position >= self._length:
             raise DilocoError(
                 Reason.NOT_REPLAYABLE,
                 "a learner trained on data that the tape does not name, so it used a custom "

@@ -122,8 +122,7 @@ class LeasedData:
         goals: the script's passes and meetings.
         num_ahead: the newest batches that a trainer has fetched, but does not train in this step.
         is_exhausted: whether the newest draw has reached the end of the script's passes.
-        may_wait: False if the script shares the event loop that fetches the leases. The first
-            leases are then fetched at the join, before the script can declare a length.
+        may_wait: False if the script shares the event loop that fetches the leases.
     """
 
     def __init__(
@@ -226,7 +225,7 @@ class LeasedData:
                     return taken or None
                 if give_up is not None and give_up():
                     return None
-                if give_up is None and (mixture is not None or self._sources.has_named):
+                if give_up is None:
                     self._check_may_block()
                 with self._lock:
                     if self._waits_since is None:
@@ -423,7 +422,7 @@ class LeasedData:
         if not self.may_wait and asyncio._get_running_loop() is not None:
             raise UsageError(
                 Reason.CONFIG_CONFLICT,
-                "a batch of these sources must wait for its leases, which would block the event "
+                "this batch must wait for its leases, which would block the event "
                 "loop that fetches them; enter the learner by `with` instead of `async with`, or "
                 "draw the batches in a thread",
             )
@@ -675,13 +674,10 @@ class LeasedData:
 
     def _should_lease_unasked(self) -> bool:
         """Whether to lease the default source before the script has asked for it."""
-        # The first lease fixes the run's length for good, so wait until the length is known. A
-        # script that cannot wait for leases needs them in advance regardless.
+        # The first lease fixes the run's length for good, so wait until the length is known.
         sources = self._sources
         is_endless = not (self._settings.epochs or self.goals.epochs)  # Or its goal is unknown.
-        return is_endless and (
-            not self.may_wait or (sources.is_default_taken and not sources.has_named)
-        )
+        return is_endless and sources.is_default_taken and not sources.has_named
 
     def list_wishes(self) -> list[Wish]:
         """Returns a wish for each source that needs another lease."""

@@ -153,14 +153,14 @@ def leased_batches(
         corpus: the run's corpus.
         data: leases of this learner.
         trainer: has the batch's shape and the seed, which with the epoch determines the order.
-        data_length: the run's samples per epoch.
+        data_length: the run's samples per epoch, or 0 if the first learner states them.
 
     Raises:
         UsageError: CONFIG_CONFLICT if ``data_length`` differs from the corpus's number of windows.
     """
     length = trainer.sequence_length
     num_all = corpus.info.num_samples(length)
-    if data_length != num_all:
+    if data_length not in (0, num_all):
         what = "images" if corpus.info.images else f"sequences of {length} tokens"
         raise UsageError(
             Reason.CONFIG_CONFLICT,
@@ -168,10 +168,11 @@ def leased_batches(
             f"start the synchronizer with --data-length {num_all}",
         )
     data.ignores_epochs = True
+    declared = 0 if data_length else num_all
     window_at = leased_order(corpus, length, trainer.seed)
 
     def next_batch_unless(give_up: Callable[[], bool]) -> tuple[Tensor, Tensor] | None:
-        samples = data.batch(trainer.batch_size, give_up=give_up)
+        samples = data.batch(trainer.batch_size, length=declared, give_up=give_up)
         if samples is None:
             return None
         windows = [window_at(epoch, position) for epoch, position in samples]

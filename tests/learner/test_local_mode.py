@@ -78,7 +78,6 @@ async def test_local_mode_resumes_from_a_saved_state_with_its_progress():
     [
         ({"mode": "solo"}, "one of fleet, local"),
         ({"mode": "fleet"}, "to its synchronizer"),
-        ({"settings": make_settings(data_mode="leases")}, "cannot lease data"),
     ],
 )
 def test_settings_that_conflict_with_the_mode_are_refused(changes, why):
@@ -165,6 +164,7 @@ def test_seeds_differ_by_base_shard_rank_and_position_and_fit_numpy():
         place = SimpleNamespace(
             shard=shard, rank_shard=(index, 4), local_step=local_step, global_step=global_step
         )
+        place._passes = SimpleNamespace()
         return Learner.seed(place, base)
 
     names = ("base", "shard", "index", "local_step", "global_step")

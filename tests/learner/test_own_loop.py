@@ -347,7 +347,10 @@ def test_a_loader_forks_its_workers_after_the_learner_has_left(monkeypatch):
 
 def test_a_loader_whose_workers_would_be_killed_is_refused(monkeypatch):
     monkeypatch.delenv("GRPC_ENABLE_FORK_SUPPORT", raising=False)
-    learner = Learner(make_model(), address="127.0.0.1:1", learner_id=NAME)
     loader = torch.utils.data.DataLoader([0], num_workers=1, multiprocessing_context="fork")
-    with pytest.raises(UsageError, match="GRPC_ENABLE_FORK_SUPPORT=0"):
+    with (
+        served() as hub,
+        Learner(make_model(), address=hub.address, learner_id=NAME) as learner,
+        pytest.raises(UsageError, match="GRPC_ENABLE_FORK_SUPPORT=0"),
+    ):
         next(learner.batches(loader))

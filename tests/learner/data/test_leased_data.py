@@ -20,6 +20,7 @@ from learner_client.data.leases.values import (
     LeaseProgress,
     SavedLeases,
     SavedQueue,
+    Wish,
     saved_leases_from,
 )
 from learner_client.data.mixture import Mixture
@@ -255,7 +256,7 @@ def test_a_lease_that_cannot_be_is_refused(lease):
 
 @pytest.mark.asyncio
 async def test_leased_data_raises_at_the_first_sample_in_a_sharded_run():
-    service = ScriptedSynchronizer(make_settings())
+    service = ScriptedSynchronizer(make_settings(data_mode="shards"))
     model = make_model()
     async with make_learner(service, model) as learner:
         train(model)
@@ -313,7 +314,7 @@ def test_leases_grow_with_the_batch_and_h(sync_interval, expected):
     data = Bench(data_length=0).data
     data.begin(make_settings(data_mode="leases", sync_interval=sync_interval), sources=())
     assert data.take(1024) is None
-    assert data.list_wishes() == {DataSource("", 0): expected}
+    assert data.list_wishes() == [Wish(DataSource("", 0), expected)]
 
 
 @pytest.mark.parametrize("num_small", [9, *for_release(1, 99, 299)])
@@ -329,7 +330,7 @@ def test_a_mixtures_reserve_lasts_about_as_long_as_it_has_trained_up_to_256_step
     def grant():
         while wishes := data.list_wishes():
             data.on_requested()
-            for source, size in wishes.items():
+            for source, size, _, _ in wishes:
                 start = stops[source.name]
                 stops[source.name] += size
                 lease = Lease(lease_id=next(lease_ids), epoch=0, start=start, stop=start + size)
@@ -350,7 +351,7 @@ def test_prefetched_samples_of_a_mixture_stay_untrained_in_their_sources():
     mixture = Mixture({"web": 300, "code": 100})
     assert data.take(8, mixture=mixture) is None
     lease = Lease(lease_id=1, epoch=0, start=0, stop=50)
-    data.on_granted({source: [lease] for source in data.list_wishes()})
+    data.on_granted({wish.source: [lease] for wish in data.list_wishes()})
     first, _ = (data.take(8, mixture=mixture) for _ in range(2))
     num_web = sum(index < 300 for _, index in first)
     assert data.trained(8).places == {"web": (1, num_web), "code": (1, 8 - num_web)}

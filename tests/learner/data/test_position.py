@@ -51,7 +51,7 @@ class Process:
             finally:
                 reader.close()
 
-        return read(self.position.open(loader, start, None))
+        return read(self.position.loaders.add(loader, start, None))
 
     def train(self, batches, num_steps):
         taken = []

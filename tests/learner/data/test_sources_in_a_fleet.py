@@ -94,7 +94,7 @@ async def branch_after(folder, data, num_samples):
     """Trains on some samples, and returns them and the folder of a branch that begins there."""
     async with hub_in(folder, LEASES) as hub, Site(hub, folder) as parent:
         trained = await draw(parent, data, num_samples, seed=3)
-        parent._loader = lambda _: repeat(torch.zeros(2, dtype=torch.int64))
+        parent._batches = repeat(torch.zeros(2, dtype=torch.int64))
         totals = hub.engine.core.state.data.totals_by_source
         await parent.train_until(lambda: any(x.merged for x in totals().values()))
         await parent.snapshot()
@@ -122,22 +122,22 @@ async def test_a_branch_names_and_extends_data_without_repeating_it(tmp_path, ca
     assert "SOURCES_UNNAMED" not in caplog.text
 
 
-async def test_a_name_without_a_declaration_warns_that_the_data_begins_again(tmp_path, caplog):
-    _, branch = await branch_after(tmp_path, 400, 100)
+async def test_data_that_gets_a_name_later_continues(tmp_path):
+    trained, branch = await branch_after(tmp_path, 400, 100)
     async with hub_in(branch, LEASES) as hub, Site(hub, branch) as site:
         with pytest.raises(UsageError, match=r"400 samples in this run, and 500 here.*may_grow"):
             await draw(site, {"web": Source(500, was_unnamed=True)})
-        await draw(site, {"code": 70})
-        assert "SOURCES_UNNAMED" not in caplog.text
-        await draw(site, {"books": 400})
-    assert "source 'books' begins at its first sample" in caplog.text
+        with pytest.raises(UsageError, match=r"'a' and 'b' both.*was_unnamed=True"):
+            await draw(site, {"a": 400, "b": 400})
+        assert sorted(await draw(site, {"code": 70}, 70)) == list(range(70))
+        assert sorted(trained + await draw(site, {"books": 400}, 300)) == list(range(400))
 
 
 @pytest.mark.release
 async def test_naming_data_that_was_read_in_order_warns_of_its_new_order(tmp_path, caplog):
     async with hub_in(tmp_path, LEASES) as hub, Site(hub, tmp_path) as site:
         await asyncio.to_thread(site.learner.data.batch, 4, length=400)
-        site._loader = lambda _: repeat(torch.zeros(2, dtype=torch.int64))
+        site._batches = repeat(torch.zeros(2, dtype=torch.int64))
         await site.train_until(lambda: hub.engine.core.state.data.totals.merged)
         await draw(site, {"web": Source(400, was_unnamed=True)}, 1000)
     assert "'web' had none before it had its name" in caplog.text
@@ -163,14 +163,15 @@ async def test_growth_that_the_leader_does_not_record_is_an_error(tmp_path, monk
             await draw(site, {"web": Source(500, may_grow=True)})
 
 
-async def test_a_site_whose_data_has_another_order_is_warned(tmp_path, caplog):
+async def test_a_site_whose_data_has_another_order_is_refused(tmp_path):
     rows = list(range(400))
     async with hub_in(tmp_path, LEASES) as hub:
-        for name, data in {"a": rows, "b": rows, "c": 400, "d": rows[::-1]}.items():
+        for name, data in {"a": rows, "b": rows, "c": 400}.items():
             async with Site(hub, tmp_path, name) as site:
-                await draw(site, {"web": data})
-            assert ("DATA_MISMATCH" in caplog.text) == (name == "d")
-    assert "'web' has the run's length here, but other samples" in caplog.text
+                assert len(await draw(site, {"web": data})) == 4
+        async with Site(hub, tmp_path, "d") as site:
+            with pytest.raises(UsageError, match=r"DATA_MISMATCH.*'web'.*sort their list"):
+                await draw(site, {"web": rows[::-1]})
 
 
 async def train_and_snapshot(folder, length, seeds):

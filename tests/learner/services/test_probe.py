@@ -44,7 +44,7 @@ def probe_of(model, optimizer=None):
 
 
 def end_step(probe):
-    probe.before_step()
+    probe.before_step(is_leased=lambda: False)
     signals = probe._script.probe.signals()
     probe.after_step()
     return signals

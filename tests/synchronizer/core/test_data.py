@@ -150,7 +150,7 @@ def test_more_learners_than_planned_take_part_in_rounds():
 
 
 def test_fixed_shards_have_no_leases_and_admit_no_extra_learner():
-    s = Script(settings(num_learners=1))
+    s = Script(settings(num_learners=1, data_mode="shards"))
     s.up("a")
     assert s.core.state.data is None
     assert s.core.shard_for("b") is None

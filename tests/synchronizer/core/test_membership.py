@@ -231,7 +231,7 @@ def test_alone_a_slow_seeder_gets_all_the_time_it_needs():
 
 
 def test_shards_are_stable_across_incarnations_and_limited_to_the_planned_number():
-    s = Script()
+    s = Script(settings(data_mode="shards"))
     s.up("a", "b", "c")
     assert [s.core.shard_for(x) for x in "abcd"] == [0, 1, 2, None]
     s.close("b")

@@ -146,7 +146,7 @@ async def test_the_status_shows_the_release_that_a_join_names() -> None:
 
 
 async def test_an_extra_learner_is_refused_and_the_planned_ones_keep_their_shards() -> None:
-    async with serving(settings=make_settings(num_learners=2)) as fleet:
+    async with serving(settings=make_settings(num_learners=2, data_mode="shards")) as fleet:
         for learner_id in ("a", "b"):
             await FakeLearner(fleet, learner_id).join()
         error = await refusal(FakeLearner(fleet, "c").join())

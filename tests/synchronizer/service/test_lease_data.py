@@ -77,7 +77,7 @@ async def test_ranges_are_leased_on_request_and_requests_are_idempotent(fleet):
 
 
 async def test_lease_request_with_fixed_shards_is_refused_with_a_remedy():
-    async with serving(settings=make_settings()) as fleet:
+    async with serving(settings=make_settings(data_mode="shards")) as fleet:
         learner = await fleet.learner("a")
         error = await refused(fleet, one_lease(learner, "1"))
         assert error.reason is Reason.CONFIG_CONFLICT
@@ -175,7 +175,7 @@ async def test_any_number_of_learners_may_join_where_data_is_leased(fleet):
 
 
 async def test_refusal_of_an_extra_learner_suggests_data_leases():
-    async with serving(settings=make_settings(num_learners=1)) as fleet:
+    async with serving(settings=make_settings(num_learners=1, data_mode="shards")) as fleet:
         await fleet.learner("a")
         error = await refusal(FakeLearner(fleet, "b").join())
         assert error.reason is Reason.NO_SHARD_LEFT

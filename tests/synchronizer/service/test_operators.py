@@ -74,7 +74,7 @@ async def test_invalid_quorum_is_refused(quorum: int) -> None:
 
 
 async def test_quorum_above_the_fixed_shards_is_refused() -> None:
-    async with serving(settings=make_settings(num_learners=3)) as fleet:
+    async with serving(settings=make_settings(num_learners=3, data_mode="shards")) as fleet:
         error = await refusal(set_quorum(fleet, 4))
         assert error.reason is Reason.QUORUM_ABOVE_LEARNERS
         assert numbers(error.message)[:2] == [4, 3]
@@ -130,7 +130,7 @@ async def lose(fleet: LoopbackLeader, learner: FakeLearner, *, says_goodbye: boo
 
 @pytest.mark.parametrize("says_goodbye", [False, True])
 async def test_retiring_an_absent_learner_frees_its_shard(says_goodbye: bool) -> None:
-    async with serving(settings=make_settings(num_learners=2)) as fleet:
+    async with serving(settings=make_settings(num_learners=2, data_mode="shards")) as fleet:
         _, b = await fleet.seeded("a", "b")
         await lose(fleet, b, says_goodbye=says_goodbye)
         error = await refusal(FakeLearner(fleet, "c").join())
