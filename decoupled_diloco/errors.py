@@ -59,9 +59,9 @@ class Reason(StrEnum):
     DATA_BINARY = "DATA_BINARY"
     """A data file is damaged, or has a format that cannot be read."""
     DATA_MISMATCH = "DATA_MISMATCH"
-    """A learner's corpus, fingerprint or tokenizer is not the run's.
+    """A learner's corpus, source, fingerprint or tokenizer is not the run's.
 
-    A source's samples or a detected tokenizer give a warning, and the others are refused.
+    A detected tokenizer gives a warning, and the others are refused.
 
     Remedy: Drain the learner that is wrong, and correct it.
     """
@@ -251,9 +251,9 @@ class Reason(StrEnum):
     Remedy: Check its labels, tokenizer, code and hardware, unless its data differs on purpose.
     """
     SAME_BATCHES = "SAME_BATCHES"
-    """Two learners train on the same batches.
+    """Two learners train on the same batches. The second stops, unless the shards are fixed.
 
-    Remedy: Split the data by `learner.rank_shard`, or seed its generator with `learner.seed()`.
+    Remedy: Read the data through `learner.batches`, or seed its generator with `learner.seed()`.
     """
     DATA_REPLAYED = "DATA_REPLAYED"
     """A restarted learner or a branch trains data again.
@@ -532,7 +532,7 @@ CATALOGUE: Final[dict[Reason, Handling]] = {
     Reason.LOSS_DIVERGED: _DROPPED,
     Reason.LOSS_SPIKE: _DROPPED,
     Reason.LEARNER_DIFFERS: _DROPPED,
-    Reason.SAME_BATCHES: _DROPPED,
+    Reason.SAME_BATCHES: _REFUSED,
     Reason.DATA_REPLAYED: _DROPPED,
     Reason.DATA_NOT_RESUMED: _DROPPED,
     Reason.SHARDS_UNEVEN: _DROPPED,

@@ -555,7 +555,7 @@ class Participant(ABC):
         """
         self._passes.is_seeded = True
         # With data leases, a new id of a branch begins at local step 0 again.
-        text = f"{base} {self.shard} {self.rank_shard[0]} {self.local_step} {self.global_step}"
+        text = f"{base} {self.shard} {self._share[0]} {self.local_step} {self.global_step}"
         return int.from_bytes(hashlib.sha256(text.encode()).digest()[:4])
 
     def paused(self) -> contextlib.AbstractContextManager[None]:
@@ -717,7 +717,26 @@ class Participant(ABC):
 
     @property
     def rank_shard(self) -> tuple[int, int]:
-        """The pair (index, count). With fixed shards, read ``samples[index::count]``."""
+        """The pair (index, count), for a script that reads ``samples[index::count]`` by itself.
+
+        An island's ranks together cover ``samples[shard::num_learners]``, so islands of different
+        sizes never overlap. Ranks that share a batch get the same pair.
+
+        Raises:
+            UsageError: ``CONFIG_CONFLICT`` if this learner is beyond ``settings.num_learners``.
+        """
+        if self.shard >= (num_learners := self.settings.num_learners):
+            raise UsageError(
+                Reason.CONFIG_CONFLICT,
+                f"this data is divided among {num_learners} learners, and all their shards are "
+                "taken; give batches() the whole data set, give this learner the id of one that "
+                "has left, or begin a run with more num_learners",
+            )
+        return self._share
+
+    @property
+    def _share(self) -> tuple[int, int]:
+        """Like `rank_shard`, but also for a learner that was added to the planned ones."""
         return self.shard, self.settings.num_learners
 
     @property
@@ -822,7 +841,7 @@ class Participant(ABC):
         joined = JoinResult(
             local_step=self.local_step,
             shard=self.shard,
-            share=self.rank_shard,
+            share=self._share,
             run_uid=run_uid,
             is_branch=is_branch,
             has_checkpoints=self._has_checkpoints,

@@ -342,9 +342,9 @@ class LeasedData:
             return [(x, name in own) for name, x in (self._sources.listed | own).items()]
 
     def describe_nameless(self, prints: Mapping[int, str]) -> None:
-        """Takes the fingerprints of the next nameless data, by the samples that each covers."""
+        """See `LeasedSources.describe_nameless`."""
         with self._lock:
-            self._sources.prints = dict(prints)
+            self._sources.describe_nameless(prints)
 
     def describe_process(self, *, is_restart: bool, resumes_loop: bool) -> None:
         """Says how the process has begun; see `LeasedSources` and `Goals`."""

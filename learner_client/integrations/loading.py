@@ -101,7 +101,7 @@ class Forecast:
         learner = self.learner
         run = learner.settings
         progress = learner.trainer_record.progress
-        _, num_shares = learner.rank_shard  # The batches that the whole fleet trains side by side.
+        _, num_shares = learner._share  # The batches that the whole fleet trains side by side.
         fleet_samples = (last.num_batches - first.num_batches) * self._batch_size * num_shares
         if not run.total_tokens:
             round_steps = run.sync_interval / len(learner.status.versions)

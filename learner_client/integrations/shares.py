@@ -56,7 +56,7 @@ def counts_of(reader: Learner | Island | LearnerCallback) -> tuple[SourceCounts,
 
 
 def place_of(reader: Learner | Island | LearnerCallback, meter: SourceMeter) -> SharePlace:
-    """Returns the reader's place in a source. Raises as `check_has_shard`."""
+    """Returns the reader's place in a source. Raises as ``rank_shard``."""
     counts, num_shares = counts_of(reader)
     index, _ = _share_of(reader)
     run = learner_of(reader).settings
@@ -72,20 +72,10 @@ def place_of(reader: Learner | Island | LearnerCallback, meter: SourceMeter) -> 
 def _share_of(reader: Learner | Island | LearnerCallback) -> tuple[int, int]:
     """Returns the index of the reader's share, and the number of shares."""
     learner = learner_of(reader)
-    check_has_shard(learner)
+    of_rank = learner.rank_shard
     is_split_later = getattr(reader, "splits_batches", False)
     whole = learner.shard, learner.settings.num_learners
-    return whole if is_split_later else learner.rank_shard
-
-
-def check_has_shard(learner: Learner | Island) -> None:
-    """Raises ``CONFIG_CONFLICT`` for a learner beyond those among which the data is divided."""
-    if learner.shard >= (num_learners := learner.settings.num_learners):
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
-            f"this data is divided among {num_learners} learners, and all their shards are taken; "
-            "give this learner the id of one that has left, or begin a run with more num_learners",
-        )
+    return whole if is_split_later else of_rank
 
 
 def check_enough(number: int, what: str, place: SharePlace) -> None:

@@ -35,7 +35,6 @@ from torchtitan.trainer import Trainer
 from learner_client.core.trainer_count import Count
 from learner_client.integrations.callback import LearnerCallback
 from learner_client.integrations.schedule import can_follow, span_of
-from learner_client.integrations.shares import check_has_shard
 from learner_client.integrations.splitting import share_of
 from learner_client.integrations.unchanged import own_folder, patch_method, splits_data
 
@@ -130,8 +129,6 @@ class _TitanCallback(LearnerCallback):
             merged_buffers=f"*{_ROUTING_BIAS}" if has_bias else None,
         )
         learner = self.learner
-        if self.split_data:
-            check_has_shard(learner)
         # If the run has an end, that replaces `training.steps`. A limit of 0 means none.
         length = trainer.config.training.steps
         own = Count(step=trainer.step, limit=0 if learner.settings.has_end else length)

@@ -282,12 +282,7 @@ class Island(Participant):
         return None if self._session is None else self._session.metrics
 
     @property
-    def rank_shard(self) -> tuple[int, int]:
-        """The pair (index, count). With fixed shards, this rank reads ``samples[index::count]``.
-
-        Ranks that share a batch get the same pair. Together the ranks cover
-        ``samples[shard::num_learners]``, so islands of different sizes never overlap.
-        """
+    def _share(self) -> tuple[int, int]:
         num_learners = self.settings.num_learners
         index, count = self.data_parallel
         return self.shard + num_learners * index, num_learners * count

@@ -76,7 +76,7 @@ from synchronizer_server.rpc.convert import (
 )
 from synchronizer_server.store.base import RunDescription
 from synchronizer_server.store.disk import DiskStore
-from synchronizer_server.store.run_layout import describe_recipe_values
+from synchronizer_server.store.run_layout import DATA_MODE_KEY, describe_recipe_values
 
 logger = logging.getLogger(__name__)
 
@@ -366,6 +366,7 @@ class JoinHandler:
         self.origin.run_uid = self.origin.run_uid or new_uid()
         description: RunDescription = {
             UID_KEY: self.origin.run_uid,
+            DATA_MODE_KEY: settings.data_mode,
             **describe_frozen(frozen),
             **describe_fingerprints(request),
             **({EXPORT_NAMES_KEY: names} if names else {}),

@@ -18,6 +18,9 @@ from synchronizer_server.store.files import read_if_exists
 from synchronizer_server.store.paths import StorePaths
 from synchronizer_server.store.remembering import remembering_last
 
+DATA_MODE_KEY: Final = "data_mode"
+"""Holds the mode with which the run began. Descriptions of 0.8.0 lack it."""
+
 _RECIPE_KEY: Final = "recipe"
 
 _decoded = remembering_last(decode_run)

@@ -31,7 +31,13 @@ from synchronizer_server.store.files import (
     write_durably,
 )
 from synchronizer_server.store.paths import StorePaths
-from synchronizer_server.store.run_layout import is_lengthened, layout_from, read_run, recipe_values
+from synchronizer_server.store.run_layout import (
+    DATA_MODE_KEY,
+    is_lengthened,
+    layout_from,
+    read_run,
+    recipe_values,
+)
 from synchronizer_server.tape.reader import Tape
 
 STORED: Final = tuple(x.name for x in settings_of(RunSettings))
@@ -197,11 +203,11 @@ def _infer(paths: StorePaths, record: RoundRecord, tape_dir: Path) -> dict[str, 
     """Infers the settings of a store that has no settings file."""
     taped = _taped(tape_dir, record.run_id)
     values = {} if taped is None else {name: getattr(taped, name) for name in ALWAYS_KEPT}
+    description = read_run(paths, record.run_id)
     if record.has_leased:
         values |= {"data_mode": "leases", "data_length": record.data.length}
     elif record.global_step:  # rounds were merged, and no data was ever leased
-        values.setdefault("data_mode", "shards")
-    description = read_run(paths, record.run_id)
+        values.setdefault("data_mode", (description or {}).get(DATA_MODE_KEY, "shards"))
     return _layout_settings(description, len(record.versions)) | recipe_values(description) | values
 
 

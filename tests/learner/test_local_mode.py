@@ -162,7 +162,7 @@ def test_progress_follows_the_global_step_and_needs_a_run_with_an_end():
 def test_seeds_differ_by_base_shard_rank_and_position_and_fit_numpy():
     def seed(base=0, shard=0, index=0, local_step=0, global_step=0):
         place = SimpleNamespace(
-            shard=shard, rank_shard=(index, 4), local_step=local_step, global_step=global_step
+            shard=shard, _share=(index, 4), local_step=local_step, global_step=global_step
         )
         place._passes = SimpleNamespace()
         return Learner.seed(place, base)

@@ -5,13 +5,14 @@ Otherwise the same leased range would mean different samples to each learner.
 
 A script names its data sets, or gives only a length. The first *nameless* data becomes the run's
 default source. Other nameless data becomes a *separate* source, with a name that is made from its
-length. A length of 0 means unknown or endless data, and an empty seed means no shuffle. A name that
-scripts give to nameless data later is only an alias, so its leases and its order stay as they are.
+length, or from its contents if the lengths are equal. A length of 0 means unknown or endless data,
+and an empty seed means no shuffle. A name that scripts give to nameless data later is only an
+alias, so its leases and its order stay as they are.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 from decoupled_diloco.errors import Reason, UsageError
@@ -58,14 +59,13 @@ class LeasedSources:
         queues: by name, the default queue and every queue that this process has asked for.
         listed: the run's sources by name, as the leader listed them when this learner connected.
         is_restart: whether this learner has trained before, in a run that is no branch.
-        prints: by a length, the fingerprint of so many samples of the script's nameless data.
     """
 
     def __init__(self, warn: Warn) -> None:
         self.default = LeaseQueue(DataSource(UNNAMED, 0))
         self.queues = {self.default.name: self.default}
         self.is_restart = False
-        self.prints: dict[int, str] = {}
+        self._prints: dict[int, str] = {}
         self._warn = warn
         self._warned: set[tuple[Reason, str]] = set()
         self.listed: dict[str, DataSource] = {}
@@ -103,6 +103,11 @@ class LeasedSources:
                 queue.adopt(listed.get(name) or DataSource(name, data_length))
             elif queue is not self.default and name in listed:
                 queue.adopt(listed[name])
+
+    def describe_nameless(self, prints: Mapping[int, str]) -> None:
+        """Takes the fingerprints of the next nameless data, by the samples that each covers."""
+        self._prints = dict(prints)
+        self._last_asked = None
 
     def on_answered(self, recorded: DataSource, *, has_lease: bool) -> LeaseQueue:
         """Adopts a source from the leader's answer to a wish, and returns its queue."""
@@ -214,7 +219,12 @@ class LeasedSources:
         default = self.default.source
         num_samples = length or default.first_length
         separate = DataSource(f"{BY_LENGTH}{num_samples}", num_samples, seed)
-        own = DataSource(default.name, num_samples, seed, fingerprint=self.prints.get(length, ""))
+        fingerprint = self._prints.get(length, "")
+        own = DataSource(default.name, num_samples, seed, fingerprint=fingerprint)
+        old = default if default.fingerprint else self.listed.get(default.name, default)
+        if num_samples == old.length and are_different(own.fingerprint, old.fingerprint):
+            name = BY_CONTENTS + own.fingerprint.partition(":")[2]
+            return self._open_all([replace(own, name=name)])[0]
         if self._has_default_grown(separate):
             return self._open_and_check(replace(own, may_grow=True))
         if num_samples and (num_samples < shortest or self._is_separate(separate)):
@@ -242,7 +252,7 @@ class LeasedSources:
             or source.name in self.listed
         ):
             return False
-        is_changed = are_different(self.prints.get(old.length, ""), old.fingerprint)
+        is_changed = are_different(self._prints.get(old.length, ""), old.fingerprint)
         return self.default.source.length < source.length and not is_changed
 
     def _is_separate(self, source: DataSource) -> bool:

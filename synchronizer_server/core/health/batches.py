@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
 from decoupled_diloco.values.fingerprints import Opening
@@ -63,15 +62,13 @@ class EpochJudge:
         return (ahead, behind) if ahead.epochs > max(1, _FACTOR * behind.most_epochs) else None
 
 
-@dataclass(slots=True)
-class _Holder:
+class _Holder(NamedTuple):
     learner_id: str
     shard: int
-    is_reported: bool = False
 
 
 class BatchJudge:
-    """Compares the openings of the learners' processes. It reports each finding once.
+    """Compares the openings of the learners' processes.
 
     Args:
         sync_interval: H. A restart loses up to so many steps, so it may repeat their batches.
@@ -88,15 +85,10 @@ class BatchJudge:
 
         A learner that took over a shard is no twin of the one that had it.
         """
-        holder = self._holders.get(opening.digest)
-        if holder is None:
-            self._holders[opening.digest] = _Holder(learner_id, shard)
-            _trim(self._holders)
-            return None
-        if holder.is_reported or holder.learner_id == learner_id or holder.shard == shard:
-            return None
-        holder.is_reported = True
-        return holder.learner_id
+        holder = self._holders.setdefault(opening.digest, _Holder(learner_id, shard))
+        _trim(self._holders)
+        is_twin = holder.learner_id != learner_id and holder.shard != shard
+        return holder.learner_id if is_twin else None
 
     def replayed_steps(self, learner_id: str, opening: Opening, first: Opening | None) -> int:
         """Returns how many steps a process repeats, if it began at the start of the data again.

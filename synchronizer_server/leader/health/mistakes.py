@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from typing import Final
 
-from decoupled_diloco.errors import Reason
+from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.values.endings import (
     LOOP_ADVICE,
@@ -47,7 +47,11 @@ class MistakeMonitor:
         self._has_ended = self._has_checked_length = False
 
     def on_step(self, learner: Learner, signals: pb.TrainingSignals) -> None:
-        """Checks the signals of a step that the core has just handled."""
+        """Checks the signals of a step that the core has just handled.
+
+        Raises:
+            DilocoError: SAME_BATCHES, which ends the learner's process.
+        """
         name = learner.learner_id
         if signals.HasField("learning_rate") and 0 <= signals.learning_rate < math.inf:
             self._judge_rate(learner, signals.learning_rate)
@@ -161,13 +165,16 @@ class MistakeMonitor:
     def _judge_batches(self, learner: Learner, opening: Opening, first: Opening | None) -> None:
         name = learner.learner_id
         if (twin := self._batches.twin_of(name, learner.shard, opening)) is not None:
-            self._warnings.warn(
-                Reason.SAME_BATCHES,
-                _FLEET,
+            message = (
                 f"{twin} and {name} train on the same batches, so they learn no more than one "
-                "would. Split the data by learner.rank_shard, or seed the generator that draws it "
-                "with learner.seed() after entering the learner",
+                "would. Read one loader through learner.batches, split the data by "
+                "learner.rank_shard, or seed the generator that draws it with learner.seed(). If "
+                "only the model's inputs are meant to be equal, set DILOCO_CHECK_BATCHES=false"
             )
+            self._warnings.warn(Reason.SAME_BATCHES, _FLEET, message)
+            # With fixed shards, the user has taken the division of the data upon themselves.
+            if self._state.settings.data_mode == "leases":
+                raise DilocoError(Reason.SAME_BATCHES, message)
         if num_steps := self._batches.replayed_steps(name, opening, first):
             self._warnings.warn(
                 Reason.DATA_REPLAYED,

@@ -448,7 +448,7 @@ def test_only_the_weights_that_a_restarted_island_loads_first_are_undone(job):
 
 
 def test_equal_batches_are_reported_between_islands_but_not_within_one(job):
-    with synchronizer(num_learners=3, quorum=2) as fleet:
+    with synchronizer(num_learners=3, quorum=2, data_mode="shards") as fleet:
 
         def train(name, seed):
             options = {"address": fleet.address, "learner_id": name}

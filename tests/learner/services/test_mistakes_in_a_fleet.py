@@ -11,7 +11,7 @@ import pytest
 import torch
 
 from benchmarks.harness.polling import until
-from decoupled_diloco.errors import Reason
+from decoupled_diloco.errors import EXIT_USAGE, DilocoError, Reason
 from learner_client import Learner
 from tests.support.learner.learner_kit import make_model, make_settings
 from tests.support.learner.published_kit import synchronizer
@@ -85,12 +85,33 @@ def warnings_of(fleet):
 )
 async def test_learners_with_one_seed_are_told_of_their_equal_batches(options, expected):
     async with (
-        serving(settings=settings()) as fleet,
+        serving(settings=settings(data_mode="shards")) as fleet,
         Loop(fleet, "a", **options) as a,
         Loop(fleet, "b", **options) as b,
     ):
         await train(a, b, steps=16)
         assert warnings_of(fleet) == expected
+
+
+@pytest.mark.asyncio
+async def test_by_default_a_learner_stops_if_it_trains_another_s_batches():
+    async with serving(settings=settings()) as fleet, Loop(fleet, "a", lambda _: 1) as a:
+        await train(a, steps=16)
+        with pytest.raises(DilocoError, match=r"SAME_BATCHES: a and b.*learner\.batches") as caught:
+            async with Loop(fleet, "b", lambda _: 1) as b:
+                await train(b, steps=10**6)
+        assert caught.value.exit_code == EXIT_USAGE
+        await train(a, steps=32)
+
+
+@pytest.mark.asyncio
+async def test_a_further_learner_gets_no_shard_that_overlaps_another():
+    run = settings(num_learners=1, quorum=1)
+    async with serving(settings=run) as fleet, Loop(fleet, "a") as a, Loop(fleet, "b") as b:
+        assert a.learner.rank_shard == (0, 1)
+        assert a.learner.seed() != b.learner.seed()
+        with pytest.raises(DilocoError, match=r"among 1 learners.*give batches\(\) the whole"):
+            _ = b.learner.rank_shard
 
 
 @pytest.mark.asyncio

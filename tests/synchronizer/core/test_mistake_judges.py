@@ -12,12 +12,12 @@ from synchronizer_server.core.health.batches import BatchJudge
 from synchronizer_server.core.health.rates import RateJudge
 
 
-def test_equal_openings_on_different_shards_are_reported_once():
+def test_equal_openings_on_different_shards_are_twins():
     judge = BatchJudge(24)
     assert judge.twin_of("a", 0, Opening(7, 0)) is None
     assert judge.twin_of("b", 1, Opening(8, 0)) is None
     assert judge.twin_of("c", 2, Opening(7, 500)) == "a"
-    assert judge.twin_of("d", 3, Opening(7, 0)) is None
+    assert judge.twin_of("d", 3, Opening(7, 0)) == "a"
 
 
 @pytest.mark.parametrize(("name", "shard"), [("a", 1), ("successor", 0)])

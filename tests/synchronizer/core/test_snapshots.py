@@ -13,6 +13,7 @@ from synchronizer_server.core import effects as ef
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.snapshot_series import SnapshotSchedule
 from synchronizer_server.core.snapshots import NO_DIRECTORY
+from tests.support.core.leased_script import lease
 from tests.support.core.script import ACTIONS, Script, only, settings
 from tests.support.properties import examples
 
@@ -321,10 +322,14 @@ def test_whatever_happens_every_learner_live_at_the_cut_is_in_it_or_left_out_and
     assert sorted(ended) == sorted(at_cut)
 
 
-@pytest.mark.parametrize(("mode", "is_out"), [("leases", True), ("shards", False)])
+@pytest.mark.parametrize(
+    ("mode", "is_out"), [("leases", True), ("leases", False), ("shards", False)]
+)
 def test_learner_whose_data_is_reclaimed_during_the_snapshot_is_left_out(mode, is_out):
     """Another learner may have leased that data and have it in its own checkpoint."""
-    s = fleet(data_mode=mode)
+    s = fleet(data_mode=mode, data_length=100)
+    if is_out:
+        lease(s, "a")
     cut = begin(s)
     recorded(s, "a", cut)
     s.leave("a")
