@@ -38,7 +38,7 @@ RELEASE = pytest.mark.release
 
 def fleet_of(num_learners: int, seed: int = 5, **settings) -> FleetSpec:
     defaults = {"num_learners": num_learners, "num_fragments": 6, "sync_interval": 6}
-    defaults["data_mode"] = "shards"  # These fleets draw their batches by shard and step.
+    defaults |= {"data_mode": "shards", "weighting": "paper"}  # Batches follow shard and step.
     return FleetSpec(seed=seed, settings=RunSettings.from_recipe(**(defaults | settings)))
 
 

@@ -1,0 +1,149 @@
+"""Sites read ordinary loaders through ``batches``, with no option. The run's model is the judge."""
+
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+import torch
+from torch.utils.data import DataLoader, IterableDataset, Subset, TensorDataset
+
+from learner_client import Learner, load_published
+from learner_client.integrations.loading import FleetBatchSampler
+from tests.support.learner.published_kit import synchronizer
+from tests.support.tiers import for_release
+
+LENGTH = 240
+NUM_SLOTS = 2 * LENGTH
+BATCH_SIZE = 4
+
+
+class Numbers(IterableDataset):
+    def __iter__(self):
+        return ((torch.tensor(number),) for number in range(LENGTH))
+
+
+def rows(first=0, length=LENGTH):
+    return TensorDataset(torch.arange(first, first + length))
+
+
+def shuffled(data):
+    return DataLoader(data, BATCH_SIZE, shuffle=True, generator=torch.Generator().manual_seed(0))
+
+
+def through_sampler(learner, data):
+    return DataLoader(data, batch_sampler=FleetBatchSampler(learner, len(data), BATCH_SIZE))
+
+
+def make_model():
+    """Each fragment has a weight for each sample, which only a step on that sample moves."""
+    return torch.nn.ParameterList(torch.zeros(NUM_SLOTS) for _ in range(3))
+
+
+class Site:
+    """A process of a script. `seen` has the samples of its steps."""
+
+    def __init__(self, fleet, name):
+        self.model, self.seen = make_model(), []
+        self._optimizer = torch.optim.SGD(self.model.parameters(), lr=1.0)
+        self._options = {"address": fleet.address, "learner_id": name, "tokens_per_step": 1}
+
+    def run(self, make_loader, *, epochs=None, num_steps=None, on_join=lambda: None):
+        with Learner(self.model, self._optimizer, **self._options) as learner:
+            on_join()
+            for step, (samples,) in enumerate(learner.batches(make_loader(learner), epochs=epochs)):
+                if step == num_steps:
+                    learner.close("killed")
+                    break
+                self._optimizer.zero_grad()
+                sum(weights[samples].sum() for weights in self.model).backward()
+                self._optimizer.step()
+                self.seen += samples.tolist()
+                learner.wait_synced(0.05, global_step=learner.local_step // 4)  # or it outruns them
+        return self
+
+
+def run_of_passes(num_learners):
+    exact = {"outer_optimizer": "nesterov", "codec_up": "fp32", "codec_down": "fp32"}
+    short = {"num_fragments": 3, "sync_interval": 12, "overlap": 1, "data_lease_length": 16}
+    return synchronizer(num_learners=num_learners, epochs=1, **exact, **short)
+
+
+def run_sites(fleet, *make_loaders, **options):
+    joined = threading.Barrier(len(make_loaders), timeout=30)
+    with ThreadPoolExecutor() as threads:
+        runs = [
+            threads.submit(Site(fleet, f"site-{i}").run, make, on_join=joined.wait, **options)
+            for i, make in enumerate(make_loaders)
+        ]
+        return [run.result(60) for run in runs]
+
+
+def published(fleet):
+    model = make_model()
+    load_published(model, fleet.address)
+    return torch.stack(list(model))
+
+
+def merged(fleet):
+    """Returns the samples that have reached every fragment."""
+    return set(published(fleet).ne(0).all(dim=0).nonzero().flatten().tolist())
+
+
+SHARED = {
+    "shuffled": lambda _: shuffled(rows()),
+    "stream": lambda _: DataLoader(Numbers(), BATCH_SIZE),
+    "in order": lambda _: DataLoader(rows(), BATCH_SIZE),
+    "list": lambda _: list(DataLoader(rows(), BATCH_SIZE)),
+    "generator": lambda _: (batch for batch in DataLoader(rows(), BATCH_SIZE)),
+    "sampler": lambda learner: through_sampler(learner, rows()),
+}
+
+
+@pytest.mark.parametrize("kind", ["shuffled", "stream", *for_release(*list(SHARED)[2:])])
+def test_sites_train_equal_data_once_and_end_with_the_runs_model(kind):
+    with run_of_passes(2) as fleet:
+        a, b = run_sites(fleet, SHARED[kind], SHARED[kind])
+        assert a.seen
+        assert b.seen
+        assert sorted(a.seen + b.seen) == list(range(LENGTH))
+        for site in (a, b):
+            assert torch.equal(torch.stack(list(site.model)), published(fleet))
+
+
+OWN = {
+    "own files": lambda learner: shuffled(rows(learner.shard * LENGTH)),
+    "own part": lambda x: shuffled(Subset(rows(0, NUM_SLOTS), range(x.shard, NUM_SLOTS, 2))),
+    "sampler": lambda learner: through_sampler(learner, rows(learner.shard * LENGTH)),
+}
+
+
+@pytest.mark.parametrize("kind", ["own files", "sampler", *for_release("own part")])
+def test_a_site_reads_all_of_its_own_data(kind):
+    with run_of_passes(2) as fleet:
+        a, b = run_sites(fleet, OWN[kind], OWN[kind])
+    assert len(a.seen) == len(b.seen) == LENGTH
+    assert sorted(a.seen + b.seen) == list(range(NUM_SLOTS))
+
+
+@pytest.mark.parametrize("epochs", [0.5, *for_release(2)])
+def test_epochs_count_the_passes_of_the_whole_fleet(epochs):
+    with run_of_passes(2) as fleet:
+        a, b = run_sites(fleet, SHARED["shuffled"], SHARED["shuffled"], epochs=epochs)
+    counts = torch.bincount(torch.tensor(a.seen + b.seen), minlength=LENGTH)
+    assert counts.sum() == epochs * LENGTH
+    assert counts.max() - counts.min() == (epochs % 1 > 0)
+
+
+def test_the_last_steps_of_a_pass_reach_every_fragment():
+    with run_of_passes(1) as fleet:
+        Site(fleet, "a").run(lambda _: shuffled(rows(0, 2 * BATCH_SIZE + 1)))
+        assert merged(fleet) == set(range(2 * BATCH_SIZE + 1))
+
+
+@pytest.mark.parametrize("length", [LENGTH, LENGTH + 40])
+def test_a_restart_continues_the_data_even_if_it_has_grown(length):
+    with run_of_passes(1) as fleet:
+        first = Site(fleet, "a").run(SHARED["shuffled"], num_steps=40)
+        second = Site(fleet, "a").run(lambda _: shuffled(rows(0, length)))
+        assert merged(fleet) == set(range(length))
+    assert len(first.seen + second.seen) - length <= 16 * BATCH_SIZE
