@@ -224,7 +224,7 @@ class LeasedSources:
         old = default if default.fingerprint else self.listed.get(default.name, default)
         if num_samples == old.length and are_different(own.fingerprint, old.fingerprint):
             # If two sites have raced for the default source, the other one needs this lease.
-            self.default.must_return = self.default.has_reserve
+            self.default.must_return |= bool(self.default.share)
             name = BY_CONTENTS + own.fingerprint.partition(":")[2]
             return self._open_all([replace(own, name=name)])[0]
         if self._has_default_grown(separate):
