@@ -170,8 +170,10 @@ class Passes:
                 call.undo_skip()
                 position.batches_per_step = max(position.batches_per_step, call.num_given)
                 size = (call.num_given - call.num_ahead) * sum(cursor.division.sizes)
+                # A call's first step may have only completed the last one of the call before.
+                if size > 0 and (call.samples_per_step or not self.samples_per_step):
+                    self.samples_per_step = max(call.samples_per_step, size)
                 call.samples_per_step = max(call.samples_per_step, size)
-                self.samples_per_step = call.samples_per_step if size > 0 else self.samples_per_step
             if isinstance(cursor, Reader):
                 cursor.num_ahead = call.num_ahead
             else:

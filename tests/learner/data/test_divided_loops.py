@@ -126,6 +126,19 @@ async def test_a_dropped_last_batch_does_not_move_into_the_next_pass(run):
 
 
 @pytest.mark.asyncio
+async def test_a_step_that_spans_two_passes_does_not_double_a_schedulers_pace(run):
+    def script(learner, loop):
+        scheduler = torch.optim.lr_scheduler.LinearLR(loop.optimizer, total_iters=7)
+        batches = (x for _ in range(3) for x in learner.batches(DataLoader(ROWS, 10)))
+        for number in range(7):
+            loop.train(batches, 1, accumulates=2)
+            assert scheduler.last_epoch == number
+            scheduler.step()
+
+    await run(script)
+
+
+@pytest.mark.asyncio
 async def test_an_evaluation_that_only_sets_the_models_mode_gets_all_its_batches(run):
     def script(learner, loop):
         batches = learner.batches(DataLoader(ROWS, 8))

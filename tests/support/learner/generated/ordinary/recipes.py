@@ -207,12 +207,13 @@ def _add_loader(recipe, draw):
     loaders = _ISLAND_LOADERS if has_island else _TRAINER_LOADERS.get(recipe.trainer, _LOADERS)
     loader = draw.choice(loaders)
     is_torchs = loader not in WHOLE_BATCHES
+    ignores_drop_last = (recipe.trainer, loader) == ("huggingface", "stream")
     return {
         "loader": loader,
         # A trainer's data is built before the join, which tells a site its shard.
         "data": "common" if recipe.needs_extras and recipe.data == "divided" else recipe.data,
         "augments": loader not in ("list", "generator function") and draw.random() < 0.15,
-        "drops_last": is_torchs and draw.random() < 0.25,
+        "drops_last": is_torchs and draw.random() < 0.25 and not ignores_drop_last,
         "num_workers": draw.choice([0, 0, 0, 0, 0, 1, 2]) if is_torchs else 0,
     }
 

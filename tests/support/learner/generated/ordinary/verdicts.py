@@ -153,6 +153,11 @@ class _Run:
             partial = [step for step in self._steps if step.num_fragments < _NUM_FRAGMENTS]
             if len(partial) * recipe.step_samples > self._most_repeated:
                 yield f"{len(partial)} steps are missing from a fragment"
+        if recipe.needs_extras and recipe.loop == "step limit":
+            # A trainer's limit counts the steps of all sites that share its data.
+            planned = NUM_ROUNDS * ROUND_STEPS * len(self._list_sources())
+            if not 0 <= (len(self._merged) - planned) * recipe.step_samples <= self._most_repeated:
+                yield f"the model holds {len(self._merged)} steps instead of {planned}"
         if recipe.length == "tokens":
             merged = self._count_tokens(self._merged)
             has_grown = len(self._num_ranks) > len(recipe.sites)  # That counts as a backlog.
