@@ -615,13 +615,14 @@ class LearnerCallback:
 
     def _leave_for_discarded(self, step: int) -> UsageError:
         """Leaves the run, and returns the error for a checkpoint that a restore has discarded."""
-        self.leave()
-        return UsageError(
+        error = UsageError(
             Reason.CONFIG_CONFLICT,
             f"the run was restored from a snapshot before the trainer's checkpoint of step "
             f"{step:,}, from which this trainer cannot go back; start it without that checkpoint, "
             "or move the checkpoint away",
         )
+        self.__exit__(UsageError, error, None)
+        return error
 
     def _go_back(
         self, own_step: int, step: int, schedulers: Sequence[LRScheduler], *, is_able: bool

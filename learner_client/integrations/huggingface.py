@@ -268,11 +268,12 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
         elif self._make_shard_loader is not None:
             _overwrite_loader(loader, self._make_shard_loader(self.learner.shard, run.num_learners))
         elif self.split_data:
-            self.leave()
-            raise _conflict(
+            error = _conflict(
                 "split_data needs the callback before training starts; pass it to the Trainer's "
                 "constructor, or use `with diloco.added_to(trainer)` instead of add_callback"
             )
+            self.__exit__(UsageError, error, None)
+            raise error
         elif run.num_learners > 1 and not has_own_order:
             _LOG.warning(
                 "with data_mode = shards, Trainers with the same data and seed train on the same "

@@ -161,7 +161,8 @@ def test_hugging_face_skips_no_lease_for_its_checkpoint_and_warns_in_a_new_run(t
 
 def test_hugging_face_stops_with_a_checkpoint_if_the_leases_end_within_a_step(leasing, tmp_path):
     def pack_and_drain(documents):
-        diloco.learner._root.drain()
+        if len(documents) > 1:  # Single ones are read to compare the data.
+            diloco.learner._root.drain()
         return pack(documents)
 
     diloco = connect(huggingface, leasing)

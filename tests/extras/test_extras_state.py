@@ -66,7 +66,7 @@ def test_shards_are_disjoint_and_resume_with_or_without_a_state(serve, lines, tm
     def shuffled(learner):
         return streamed(learner, shuffle_buffer=4)
 
-    run = serve(num_learners=2)
+    run = serve(num_learners=2, data_mode="shards")
     a, b = (Learner(ByteModel(), address=run.address, learner_id=name) for name in "ab")
     with a, b:
         orders = {make: numbers(make(a), 20) for make in (sampled, streamed, shuffled)}
@@ -128,7 +128,7 @@ def test_a_loader_that_resumes_drops_no_leased_samples(serve):
 
 
 def test_training_resumes_from_a_checkpoint_bit_for_bit(serve, tmp_path, no_pickle):
-    run = serve(num_learners=2, quorum=2)  # nothing is merged, so no timing decides
+    run = serve(num_learners=2, quorum=2, data_mode="shards")  # No merge, so no timing decides.
     folder = tmp_path / "checkpoint"
 
     def attempt(steps: range):
