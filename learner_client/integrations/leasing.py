@@ -170,6 +170,7 @@ class LeasedFeed:
             self._loader, learner.settings, epochs=None, start=None, shuffle_seed=self._shuffle_seed
         )
         call.epochs = 0.0
+        call.is_trainers = True
         learner._check_cursor(call)
         with learner.paused():
             call.begin()

@@ -144,7 +144,7 @@ class Passes:
             # They may hold pairs, as for zip(), which separate leases would tear apart.
             for other in sorted(alike, key=lambda other: other.number):
                 other.record()
-        elif torch.is_grad_enabled() and (self._is_in_training_mode or not self._has_trained_so):
+        elif call.is_trainers or not self._is_evaluating:
             is_restarting = self.script.position.is_restarting
             call.cursor = self._divider.open(
                 call.loader, call.shuffle_seed, is_restarting=is_restarting
@@ -153,6 +153,11 @@ class Passes:
             call.epochs = 0.0
         if call.cursor is None:
             call.record()
+
+    @property
+    def _is_evaluating(self) -> bool:
+        has_left_training = self._has_trained_so and not self._is_in_training_mode
+        return has_left_training or not torch.is_grad_enabled()
 
     @property
     def _is_in_training_mode(self) -> bool:
@@ -218,6 +223,7 @@ class Call(Cursor[T]):
         num_given: the batches yielded since the last step, plus that step's `num_ahead`.
         num_ahead: batches that a trainer has fetched, but does not train in this step.
         samples_per_step: see `Passes`.
+        is_trainers: whether a trainer's callback reads it, and so trains all its batches.
     """
 
     _num_calls = 0
@@ -233,6 +239,7 @@ class Call(Cursor[T]):
         self.num_given = 0
         self.num_ahead = 0
         self.samples_per_step = 0
+        self.is_trainers = False
         self._passes = passes
         self._is_first_batch = True
         self._num_dropped = 0
@@ -341,7 +348,7 @@ class Call(Cursor[T]):
         """
         position = self._passes.script.position
         cursor = self.cursor
-        if not (isinstance(cursor, DividedCursor) and position.is_restarting):
+        if self.is_trainers or not (isinstance(cursor, DividedCursor) and position.is_restarting):
             return False
         num_dropped = self._num_dropped + self.num_given
         per_step = position.loaded_record.batches_per_step
