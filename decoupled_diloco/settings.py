@@ -214,6 +214,7 @@ class RunSettings:
         0,
         "passes over the data that each call of learner.batches makes for the whole fleet, unless "
         "the script gives `epochs`; 0 repeats the data until the run ends",
+        Group.DATA,
         bounds=(0, inf),
     )
     heartbeat_interval_s: float = setting(

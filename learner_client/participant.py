@@ -42,7 +42,7 @@ from learner_client.monitoring.overhead import Overhead, OverheadMeter
 from learner_client.monitoring.status import LearnerStatus
 from learner_client.options import LearnerOptions
 from learner_client.services import termination
-from learner_client.services.batches import Batches, CallBatches
+from learner_client.services.batches import Batches, LoopBatches
 from learner_client.services.ending import Ending
 from learner_client.services.fingerprints import SameBatches
 from learner_client.services.frozen_changes import FrozenChanges
@@ -416,7 +416,7 @@ class Participant(ABC):
         epochs: float | None = None,
         start: int | None = None,
         shuffle_seed: int | None = None,
-    ) -> CallBatches[T]:
+    ) -> LoopBatches[T]:
         """Yields this site's part of a loader's batches, until the run or its passes end.
 
         Sites that hold the same data divide it, and take over what a lost site has left. A site
@@ -444,7 +444,7 @@ class Participant(ABC):
             loader, self.settings, epochs=epochs, start=start, shuffle_seed=shuffle_seed
         )
         self._has_batches = True
-        return CallBatches(call, self._may_go_on, self._on_batch)
+        return LoopBatches(call, self._may_go_on, self._on_batch)
 
     def _meet(self, *, is_last: bool = False) -> Outcome | None:
         """Rests until this learner's steps are merged, and the other sites have got as far."""

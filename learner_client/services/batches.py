@@ -11,7 +11,6 @@ from learner_client.data.record import Place
 
 if TYPE_CHECKING:
     from learner_client.data.loaders.reader import Reader
-    from learner_client.services.passes import Call
 
 T = TypeVar("T")
 
@@ -60,35 +59,6 @@ class LoopBatches(Generator[T, None, None]):
 
     def __del__(self) -> None:
         self._cursor.close()
-
-
-class CallBatches(LoopBatches[T]):
-    """The result of ``batches``. A trainer, which reads ahead, uses its further members."""
-
-    def __init__(
-        self, call: Call[T], may_go_on: Callable[[Cursor[T]], bool], on_batch: Callable[[T], None]
-    ) -> None:
-        super().__init__(call, may_go_on, on_batch)
-        self._call = call
-
-    def rest_of_epoch(self) -> Iterator[T]:
-        """Yields batches until this site has none left. Only ``next`` then meets the others."""
-        while self._may_go_on(self._call) and not self._call.is_closed:
-            try:
-                batch = self._call.next_own_batch()
-            except StopIteration:
-                return
-            self._on_batch(batch)
-            yield batch
-
-    @property
-    def num_ahead(self) -> int:
-        """Batches that are fetched but not trained. A prefetching loop sets it before a step."""
-        return self._call.num_ahead
-
-    @num_ahead.setter
-    def num_ahead(self, count: int) -> None:
-        self._call.num_ahead = count
 
 
 class Batches(LoopBatches[T]):

@@ -67,7 +67,7 @@ def test_a_script_may_serve_the_metrics_address_itself(monkeypatch):
 @pytest.mark.parametrize(
     ("variables", "message"),
     [
-        ({}, "diloco run -- python"),
+        ({"learner_id": "a"}, "DILOCO_ADDRESS"),
         ({"address": "127.0.0.1:1"}, "DILOCO_LEARNER_ID"),
         ({"pace": "soon"}, "DILOCO_PACE"),
         ({"address": "127.0.0.1:1", "learner_id": "a", "tls_ca": "ca.pem"}, "tls_ca is given"),

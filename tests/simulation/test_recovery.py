@@ -31,6 +31,7 @@ from tests.support.scripted.schedule import (
 
 def spec(**settings) -> FleetSpec:
     defaults = {"num_learners": 3, "num_fragments": 6, "sync_interval": 6, "startup_wait_s": 1.0}
+    defaults["data_mode"] = "shards"  # These fleets draw their batches by shard and step.
     return FleetSpec(
         seed=5, settings=RunSettings.from_recipe(**(defaults | settings)), recover="peer"
     )

@@ -40,6 +40,7 @@ COUNT = itertools.count()
 def spec(path: Path, **settings: object) -> FleetSpec:
     """Three learners, in a separate directory because the store is on a real disk."""
     defaults = {"num_learners": 3, "quorum": 3, "num_fragments": 6, "sync_interval": 6}
+    defaults["data_mode"] = "shards"  # These fleets draw their batches by shard and step.
     return FleetSpec(
         seed=5,
         settings=RunSettings.from_recipe(**(defaults | settings)),

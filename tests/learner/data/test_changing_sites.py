@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from benchmarks.harness.polling import until
-from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from learner_client.data.order import SampleOrder
 from synchronizer_server.node.branch import branch_stores
 from tests.support.learner.launched_script import Script
@@ -52,8 +52,10 @@ async def test_of_two_lengths_that_are_declared_at_once_the_second_is_a_new_sour
     assert f"SOURCES_UNNAMED: the run has data of {LENGTH} samples" in caplog.text
 
 
-async def test_a_script_in_the_event_loop_gets_endless_data_before_it_asks(tmp_path):
+async def test_a_script_in_the_event_loop_is_not_left_waiting_for_a_lease(tmp_path):
     async with hub_in(tmp_path, LEASES) as hub, Script(hub, tmp_path) as script:
+        with pytest.raises(UsageError, match="enter the learner by `with`"):
+            script.learner.data.batch(1)
         await until(lambda: script.learner.data.status.num_leases)
         assert script.learner.data.batch(1) == [(0, 0)]
 

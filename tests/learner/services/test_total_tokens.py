@@ -163,7 +163,7 @@ def test_a_learner_that_is_cut_off_decays_its_rate_and_waits_at_the_budget(caplo
 
     outage = []
     with (
-        served(total_tokens=1000, sync_interval=3) as run,
+        served(total_tokens=1000, sync_interval=3, data_mode="shards") as run,
         Learner(model, optimizer, address=run.address, learner_id="a", **options) as learner,
         ThreadPoolExecutor(1) as pool,
     ):

@@ -27,7 +27,8 @@ class Member:
         self.model = make_model()
         self.optimizer = torch.optim.AdamW(self.model.parameters())
         inner_state = OptimizerState(self.model, self.optimizer)
-        self.learner = hub.learner(self.model, name, inner_state=inner_state, **options)
+        options = {"inner_state": inner_state, "recover": "params"} | options  # No peer steps.
+        self.learner = hub.learner(self.model, name, **options)
 
     async def train(self, num_syncs):
         await until(lambda: self.hub.engine.streams)

@@ -25,7 +25,7 @@ def report(num_ranks, num_batches):
 
 
 def test_ranks_that_share_a_batch_count_once_and_a_foreign_position_not_at_all():
-    settings = RunSettings.from_recipe(num_learners=NUM_LEARNERS)
+    settings = RunSettings.from_recipe(num_learners=NUM_LEARNERS, data_mode="shards")
     shards = {0: report(1, 1), 1: report(4, 2), 2: ShardPosition(0, b"x", b"y")}
     totals = count_by_source(
         SynchronizerCore(settings, term=1, now=0.0).state, Positions(1, shards)

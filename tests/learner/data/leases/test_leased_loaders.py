@@ -19,6 +19,7 @@ from learner_client.data.order import SampleOrder
 from learner_client.integrations.loading import FleetBatchSampler
 from tests.support.documents import blocks, page
 from tests.support.learner.learner_kit import make_model
+from tests.support.learner.published_kit import synchronizer
 from tests.support.learner.served_synchronizer import served_with_leases
 
 LENGTH = 200
@@ -135,41 +136,35 @@ def test_batches_end_quietly_if_the_leases_end_during_a_wait(hooked):
     assert list(learner.batches(Drained())) == []
 
 
-def test_a_loader_that_ignores_the_leases_gets_one_warning(hooked, caplog):
-    learner, step = hooked
-    for _ in itertools.islice(learner.batches(DataLoader(range(LENGTH), 4)), 3):
-        step()
-    assert caplog.text.count("FleetBatchSampler") == 1
-
-
-def test_batches_set_each_epoch_and_go_on_after_an_error_of_the_loader(hooked):
-    learner, _ = hooked
+def test_batches_set_each_epoch_and_go_on_after_an_error_of_the_loader():
     records = Records(bad=1)
     epochs = []
-    records.epoch = 5
     records.set_epoch = epochs.append
-    batches = learner.batches(DataLoader(records, sampler=range(3)))
-    given = []
-    for _ in range(6):
-        with contextlib.suppress(ValueError):
-            given += next(batches).tolist()
-    assert (given, epochs) == ([0, 2, 0, 2], [5, 6])
-    assert list(learner.batches(iter("ab"))) == ["a", "b"]
-    with pytest.raises(UsageError, match="gave no batch"):
-        next(learner.batches([]))
+    with (
+        synchronizer(num_learners=1) as fleet,
+        Learner(make_model(), address=fleet.address, learner_id="a") as learner,
+    ):
+        batches = learner.batches(DataLoader(records, sampler=range(3)))
+        given = []
+        for _ in range(6):
+            with contextlib.suppress(ValueError):
+                given += next(batches).tolist()
+        assert (given, epochs) == ([0, 2, 0, 2], [0, 1])
+        assert list(learner.batches(iter("ab"))) == ["a", "b"]
+        with pytest.raises(UsageError, match="gave no batch"):
+            next(learner.batches([]))
 
 
 @pytest.mark.integration
-def test_the_readme_script_imports_nothing_that_recognizes_loaders(tmp_path):
+def test_the_readme_script_imports_no_trainer_s_code(tmp_path):
     (tmp_path / "text").write_bytes(bytes(LENGTH + 8))
     script = blocks(page("../README"))[0]
     script += "        if learner.local_step == 2: break\nprint(*sys.modules)"
-    with served_with_leases(LENGTH) as server:
-        variables = os.environ | {"DILOCO_ADDRESS": server.address, "DILOCO_LEARNER_ID": "a"}
+    with synchronizer(num_learners=1) as fleet:
+        variables = os.environ | {"DILOCO_ADDRESS": fleet.address, "DILOCO_LEARNER_ID": "a"}
         command = sys.executable, "-c", script, tmp_path / "text"
         modules = subprocess.check_output(command, env=variables, text=True, timeout=120)
     assert "learner_client.data.cursor" in modules
-    assert "learner_client.data.loaders" not in modules
     assert "learner_client.integrations.callback" not in modules
 
 
