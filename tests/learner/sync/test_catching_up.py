@@ -27,8 +27,7 @@ class Member:
         self.model = make_model()
         self.optimizer = torch.optim.AdamW(self.model.parameters())
         inner_state = OptimizerState(self.model, self.optimizer)
-        options = {"inner_state": inner_state, "recover": "params"} | options  # No peer steps.
-        self.learner = hub.learner(self.model, name, **options)
+        self.learner = hub.learner(self.model, name, inner_state=inner_state, **options)
 
     async def train(self, num_syncs):
         await until(lambda: self.hub.engine.streams)
@@ -57,7 +56,7 @@ def bytes_per_sync(hub):
 @pytest.mark.parametrize("num_syncs", [0, 2, *for_release(RUN.retained_updates + 1)])
 async def test_the_first_weights_need_only_the_retained_updates(tmp_path, num_shards, num_syncs):
     async with running(tmp_path, num_shards, RUN) as hub:
-        seeder, second = Member(hub, "a"), Member(hub, "b")
+        seeder, second = Member(hub, "a"), Member(hub, "b", recover="params")
         async with seeder.learner:
             assert seeder.learner.status.bytes_down == 0
             await seeder.train(num_syncs)
