@@ -127,10 +127,13 @@ def _run_elastic(
     """Runs the command again whenever another node interrupts it, and returns its last verdict."""
     node = ElasticNode(settings, os.environ)
     node.check_run()
+    node.wait_out_failures()
     while True:
+        began = time.monotonic()
         attempt = Attempt(None, _journal_of(settings))
         with closing(Machines(stopped)) as machines:
             own = _run_here(settings, variables | node.variables, machines, stopped)
+            node.record_end(own, lasted_s=time.monotonic() - began)
             result = machines.agree(own)
         # Only the first node has a journal. If it gives up, the others are never linked again.
         has_trained = attempt.progress().num_steps > 0 if node.is_first else machines.is_linked

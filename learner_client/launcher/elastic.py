@@ -6,6 +6,9 @@ broken script, and never notices a silent one. The island ends as one instead, a
 and each launcher that is not at fault starts torchrun again.
 
 The first node hosts the rendezvous and has rank 0, so the others wait for it.
+
+Every arrival and every failure restarts the whole island. A further node whose own ranks fail soon
+after they began therefore stays away at its next start, for a time that doubles with each failure.
 """
 
 from __future__ import annotations
@@ -13,10 +16,19 @@ from __future__ import annotations
 import logging
 import re
 from collections.abc import Mapping
-from time import monotonic
+from contextlib import suppress
+from pathlib import Path
+from time import monotonic, sleep, time
 from typing import Final
 
-from decoupled_diloco.errors import EXIT_RETRY, EXIT_TERMINATED, Reason, UsageError
+from decoupled_diloco.errors import (
+    EXIT_OK,
+    EXIT_RETRY,
+    EXIT_TERMINATED,
+    EXIT_TOLD_TO_LEAVE,
+    Reason,
+    UsageError,
+)
 from decoupled_diloco.rpc.channel import Address, parse_address
 from learner_client.config.command_line import split_command
 from learner_client.config.environment import MAX_NODES_VARIABLE
@@ -30,6 +42,14 @@ _OUR_FLAGS: Final = re.compile(
     r"--(nnodes|standalone|max[-_]restarts|local[-_]addr|rdzv[-_]\w+)(?![-\w])"
 )
 
+_INTERRUPTED: Final = frozenset({EXIT_RETRY, EXIT_TERMINATED})
+_SOUND_S: Final = 600.0
+"""A node whose command has run for this long is not broken, even if it fails then."""
+_FIRST_PAUSE_S: Final = 60.0
+_LONGEST_PAUSE_S: Final = 3600.0
+_LAST_CALL_S: Final = 5
+"""How long an island that has lost a node waits for it. One that comes later is taken back too."""
+
 
 class ElasticNode:
     """One node of an island whose size may change.
@@ -40,7 +60,7 @@ class ElasticNode:
 
     Attributes:
         is_first: whether this node hosts the rendezvous.
-        variables: replace those variables for the command.
+        variables: replace those variables for the next run of the command.
 
     Raises:
         UsageError: CONFIG_INVALID or CONFIG_CONFLICT if the variables or the command do not fit.
@@ -62,6 +82,11 @@ class ElasticNode:
                 "out of the command",
             )
         self.is_first = index == 0
+        is_optional = not self.is_first and settings.min_nodes < count
+        # A new pod has a new run directory, but the same checkpoints.
+        shared = settings.checkpoints
+        folder = shared if isinstance(shared, Path) else settings.run_dir
+        self._pause_file = folder / f".{settings.learner_id}.{index}.pause" if is_optional else None
         options = (environ.get("PET_RDZV_CONF"), f"is_host={int(self.is_first)}")
         self.variables = {
             MAX_NODES_VARIABLE: str(count),
@@ -101,6 +126,39 @@ class ElasticNode:
                 "changes; set DILOCO_CHECKPOINTS to a folder or URL that all its nodes share"
             )
 
+    def wait_out_failures(self) -> None:
+        """Keeps this node away from the island for the rest of its pause, if it has one."""
+        pause_s, failed_at = self._read_pause()
+        if (left_s := min(failed_at + pause_s - time(), pause_s)) > 0:
+            logger.warning(
+                "this node's ranks failed soon after their last start, so the island trains "
+                "without it for %.0f s more; once it is repaired, delete %s and restart it",
+                left_s,
+                self._pause_file,
+            )
+            sleep(left_s)
+            self._trained_at = monotonic()
+
+    def record_end(self, code: int, *, lasted_s: float) -> None:
+        """Lengthens or clears the pause, given the verdict on this node's own command."""
+        if self._pause_file is None:
+            return
+        with suppress(OSError):  # Without the file, the node merely returns at once.
+            if lasted_s >= _SOUND_S or code in {EXIT_OK, EXIT_TOLD_TO_LEAVE}:
+                self._pause_file.unlink()
+            elif code not in _INTERRUPTED:
+                pause_s = min(2 * self._read_pause()[0] or _FIRST_PAUSE_S, _LONGEST_PAUSE_S)
+                self._pause_file.parent.mkdir(parents=True, exist_ok=True)
+                self._pause_file.write_text(f"{pause_s} {time()}\n")
+
+    def _read_pause(self) -> tuple[float, float]:
+        """Returns the length of the last pause and the wall-clock time at which it began."""
+        if self._pause_file is not None:
+            with suppress(OSError, ValueError):
+                pause_s, failed_at = map(float, self._pause_file.read_text().split())
+                return pause_s, failed_at
+        return 0.0, 0.0
+
     def should_restart(self, code: int, *, has_trained: bool) -> bool:
         """Whether to run the command again, although this node was not asked to stop.
 
@@ -108,7 +166,7 @@ class ElasticNode:
             code: the exit code on which the island's launchers have agreed.
             has_trained: whether the command was part of an island that worked.
         """
-        if code not in {EXIT_RETRY, EXIT_TERMINATED}:
+        if code not in _INTERRUPTED:
             return False
         if has_trained:
             self._trained_at = monotonic()
@@ -121,6 +179,8 @@ class ElasticNode:
             )
             return False
         logger.warning("the island was interrupted, and starts again on the nodes that are there")
+        if "last_call_timeout" not in self.variables["PET_RDZV_CONF"]:
+            self.variables["PET_RDZV_CONF"] += f",last_call_timeout={_LAST_CALL_S}"
         return True
 
 

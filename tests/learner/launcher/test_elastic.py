@@ -69,6 +69,33 @@ def test_only_an_interrupted_node_restarts():
     assert [x for x in codes if node_with().should_restart(x, has_trained=True)] == [75, 143]
 
 
+@pytest.mark.parametrize(
+    ("rank", "min_nodes", "expected"),
+    [("1", 2, [60, 120, 240, 60]), ("0", 2, []), ("1", 12, [])],
+    ids=["optional", "first", "needed"],
+)
+def test_a_node_that_keeps_failing_stays_away_ever_longer(
+    rank, min_nodes, expected, tmp_path, monkeypatch
+):
+    now, pauses = 0.0, []
+    monkeypatch.setattr(elastic, "time", lambda: now)
+    monkeypatch.setattr(elastic, "sleep", pauses.append)
+    for code, lasted_s in ((1, 9), (75, 9), (137, 9), (1, 9), (1, 9000), (1, 9)):
+        settings = {"min_nodes": min_nodes, "checkpoints": tmp_path / "checkpoints"}
+        node_with({"PET_NODE_RANK": rank}, **settings).record_end(code, lasted_s=lasted_s)
+        node_with({"PET_NODE_RANK": rank}, **settings).wait_out_failures()
+        now += 10_000
+    assert pauses == expected
+
+
+@pytest.mark.parametrize(("given", "seconds"), [("", 5), ("last_call_timeout=90", 90)])
+def test_an_interrupted_island_waits_only_briefly_for_the_lost_node(given, seconds):
+    node = node_with({"PET_RDZV_CONF": given})
+    assert all(node.should_restart(75, has_trained=True) for _ in range(2))
+    options = sorted(node.variables["PET_RDZV_CONF"].split(","))
+    assert options == ["is_host=1", f"last_call_timeout={seconds}"]
+
+
 def test_a_node_gives_up_once_it_has_not_trained_for_the_join_timeout(monkeypatch):
     now = 0.0
     monkeypatch.setattr(elastic, "monotonic", lambda: now)
