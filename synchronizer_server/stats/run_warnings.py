@@ -24,6 +24,8 @@ MAX_MESSAGE_CHARS: Final = 1000
 
 _ALWAYS_WRITTEN: Final = 10
 _REPEAT_AFTER_S: Final = 60.0
+_EVENTS: Final = frozenset({Reason.FRESH_STATE, Reason.WEIGHTS_REPLACED, Reason.DATA_SET_ASIDE})
+"""The reasons that tell of something past, which no remedy undoes. The report still lists them."""
 
 
 @dataclass(slots=True)
@@ -90,6 +92,18 @@ class RunWarnings:
             warning.is_resolved = True
             logger.info("%s: %s is resolved", subject, reason)
             self._write("warning_resolved", reason, subject)
+
+    def resolve_all(self, subject: str, reasons: Collection[Reason] = frozenset(Reason)) -> None:
+        """Resolves a subject's warnings, of some reasons or of all."""
+        for reason, about in self._warnings:
+            if about == subject and reason in reasons:
+                self.resolve(reason, subject)
+
+    def resolve_events(self, before_step: int) -> None:
+        """Resolves the warnings of single events that last happened before this global step."""
+        for (reason, subject), warning in self._warnings.items():
+            if reason in _EVENTS and warning.global_step < before_step:
+                self.resolve(reason, subject)
 
     def set(self, reason: Reason, subject: str, message: str) -> None:
         """Warns, or resolves the warning if the message is empty."""

@@ -40,6 +40,7 @@ class MistakeMonitor:
         self._epochs = EpochJudge(state.settings.sync_interval)
         self._are_shards_uneven = False
         self._rates = RateJudge()
+        self._twins: dict[str, str] = {}
         self._openings: dict[str, Opening | None] = {}
         """The newest opening of each connected learner that sends signals."""
         self._steps_without_tokens: dict[str, int] = {}
@@ -67,8 +68,7 @@ class MistakeMonitor:
         settings = self._state.settings
         before = self._steps_without_tokens.pop(name, 0)
         if num_tokens or not settings.total_tokens:
-            if before:
-                self._warnings.resolve(Reason.TOKENS_NOT_COUNTED, name)
+            self._warnings.resolve(Reason.TOKENS_NOT_COUNTED, name)
             return
         self._steps_without_tokens[name] = count = before + num_steps
         if before < settings.sync_interval <= count:
@@ -86,6 +86,8 @@ class MistakeMonitor:
         # A learner that has sent no signals has not shown how its script began.
         has_ended = change.reason == SCRIPT_ENDED and name in self._openings
         self._rates.forget(name)
+        if change.state == LearnerState.DRAINED:
+            self._part_twins(name)
         self._steps_without_tokens.pop(name, None)
         if change.state != LearnerState.DISCONNECTED:  # The stream may close before the leave.
             self._openings.pop(name, None)
@@ -171,10 +173,13 @@ class MistakeMonitor:
                 "learner.rank_shard, or seed the generator that draws it with learner.seed(). If "
                 "only the model's inputs are meant to be equal, set DILOCO_CHECK_BATCHES=false"
             )
+            self._twins[name] = twin
             self._warnings.warn(Reason.SAME_BATCHES, _FLEET, message)
             # With fixed shards, the user has taken the division of the data upon themselves.
             if self._state.settings.data_mode == "leases":
                 raise DilocoError(Reason.SAME_BATCHES, message)
+        elif name in self._twins:
+            self._part_twins(name)
         if num_steps := self._batches.replayed_steps(name, opening, first):
             self._warnings.warn(
                 Reason.DATA_REPLAYED,
@@ -183,6 +188,12 @@ class MistakeMonitor:
                 "Iterate over learner.batches(loader), resume the data at learner.local_step, or "
                 "seed the generator that draws it with learner.seed() after entering the learner",
             )
+
+    def _part_twins(self, name: str) -> None:
+        """Notes that a learner no longer trains on the batches of another."""
+        self._twins = {a: b for a, b in self._twins.items() if name not in (a, b)}
+        if not self._twins:
+            self._warnings.resolve(Reason.SAME_BATCHES, _FLEET)
 
     def _warn_of_end(self, name: str) -> None:
         state = self._state

@@ -27,6 +27,11 @@ _MAX_NAMED_FAULTS: Final = 3
 _FAULT_SYNCS: Final = 10
 """For this many syncs, a fault may explain a spike. The outer momentum lasts about as long."""
 
+_OF_A_PROCESS: Final = frozenset(
+    {Reason.DATA_REPLAYED, Reason.SEED_DIFFERS, Reason.TOKENS_NOT_COUNTED}
+)
+"""The leader's own warnings about how one process of a learner's script behaves."""
+
 _WARM_UP_SYNCS: Final = 10
 """While the outer momentum builds up, a healthy run may overshoot."""
 
@@ -57,6 +62,7 @@ class HealthMonitor:
         self.peers = PeerMonitor(self._state, self._warnings, handle)
         self._journal = deps.journal
         self._diverged: set[str] = set()
+        self._sent: dict[str, set[Reason]] = {}
         self._steps_left: dict[str, int | None] = {}
         self._faults: deque[tuple[int, str]] = deque(maxlen=_MAX_NAMED_FAULTS)
         self._absent_since: dict[str, int] = {}
@@ -107,8 +113,9 @@ class HealthMonitor:
             self._warn_of_busy_pause(name, pause_s)
 
     def on_warning(self, learner_id: str, reason: Reason, message: str) -> None:
-        """Records a warning that a learner sent."""
-        self._warnings.warn(reason, learner_id, message)
+        """Records a warning that a learner sent. An empty message withdraws it."""
+        self._warnings.set(reason, learner_id, message)
+        self._sent.setdefault(learner_id, set()).add(reason)
         if reason in {Reason.FRESH_STATE, Reason.WEIGHTS_REPLACED}:
             self._note_fault(f"{learner_id} reported {reason}")
 
@@ -122,7 +129,11 @@ class HealthMonitor:
         if state is LearnerState.DRAINED:
             self._losses.forget(name)  # the operator's way to accept a site's new data
             self.peers.on_drained(name)
-            self._warnings.resolve(Reason.ISLAND_SHRUNK, name)
+            self._warnings.resolve_all(name)
+        learner = self._state.roster.find(name)
+        if state is LearnerState.JOINED and learner is not None and learner.is_new_process:
+            # If a cause has outlasted the restart, the new process warns of it again.
+            self._warnings.resolve_all(name, self._sent.pop(name, set()) | _OF_A_PROCESS)
         if state.has_left:
             self._warnings.resolve(Reason.STALLED, name)
             self._warnings.resolve(Reason.NOT_STEPPING, name)
@@ -139,6 +150,8 @@ class HealthMonitor:
         state = self._state
         self.peers.on_published(summary, layout)
         self._mistakes.on_published()
+        if summary.fragment == 0:
+            self._warnings.resolve_events(state.committed - _FAULT_SYNCS * state.num_fragments)
         for name, message in self._shares.on_published(summary).items():
             self._warnings.set(Reason.WORK_DISCARDED, name, message)
         if self._published_at is None and state.first_step > 1:

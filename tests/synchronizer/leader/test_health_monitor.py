@@ -295,3 +295,48 @@ async def test_warnings_are_bounded_in_length_number_and_journal():
         for name in names:
             warnings.warn(Reason.FRESH_STATE, name, "no peer")
         assert [x.subject for x in warnings.to_messages()] == names
+
+
+async def send_warning(fleet, learner, reason, message):
+    await learner.send_report(warning=pb.LearnerWarning(reason=reason, message=message))
+    await report_losses(fleet, {learner: 2.4}, 1)
+
+
+@pytest.mark.parametrize("end", ["withdrawal", "restart", "drain"])
+async def test_a_learner_s_warning_closes_once_its_cause_has_gone(end):
+    async with serving(settings=make_settings(num_learners=2, quorum=1)) as fleet:
+        a, b = await fleet.seeded("a", "b")
+        for learner in (a, b):
+            await send_warning(fleet, learner, "CHECKPOINT_FAILED", "the disk is full")
+        if end == "withdrawal":
+            await send_warning(fleet, b, "CHECKPOINT_FAILED", "")
+        elif end == "restart":
+            await rejoin(fleet, b)
+        else:
+            request = admin_pb2.DrainLearnerRequest(request_id="1", learner_id="b")
+            await fleet.admin.DrainLearner(request)
+            incarnation = fleet.engine.core.state.roster.find("b").incarnation
+            fleet.engine.handle(ev.LearnerLeft(learner_id="b", incarnation=incarnation, reason=""))
+        assert [x[1:] for x in await warnings_of(fleet)] == [("a", False), ("b", True)]
+
+
+async def test_the_warning_of_a_past_event_closes_after_ten_syncs():
+    async with serving(settings=make_settings(num_learners=1, quorum=1)) as fleet:
+        [a] = await fleet.seeded("a")
+        for reason in ("FRESH_STATE", "MEMORY_TOO_SMALL"):
+            await a.send_report(warning=pb.LearnerWarning(reason=reason, message="why"))
+        for num_syncs, is_resolved in ((9, False), (3, True)):
+            await merge(fleet, {a: 2.4}, num_syncs * fleet.engine.core.state.num_fragments)
+            assert [x[2] for x in await warnings_of(fleet)] == [is_resolved, False]
+
+
+async def test_the_warning_of_equal_batches_closes_once_the_twin_has_others():
+    async with serving(settings=make_settings(num_learners=2, data_mode="shards")) as fleet:
+        await fleet.seeded("a", "b")
+        roster = fleet.engine.core.state.roster
+        found = []
+        for name, digest in (("a", 1), ("b", 1), ("a", 3), ("b", 2)):
+            signals = pb.TrainingSignals(opening=pb.BatchOpening(digest=digest, local_step=1))
+            fleet.engine.health._mistakes.on_step(roster.find(name), signals)
+            found += [x[2] for x in await warnings_of(fleet)]
+        assert found == [False, False, True]
