@@ -6,6 +6,7 @@ import asyncio
 import logging
 import os
 import random
+import socket
 from collections.abc import Sequence
 from functools import partial
 
@@ -51,13 +52,15 @@ def wait_for_settings(
     """
     defaults = read_environment(os.environ)
     address = address or defaults.required("address")
-    return asyncio.run(_wait(address, timeout_s, security=security or defaults.security()))
+    # A standby replaces an unreachable leader only for callers that it can count.
+    caller = defaults.learner_id or f"{os.getpid()}@{socket.gethostname()}"
+    security = security or defaults.security()
+    search = LeaderSearch(address, name="settings", learner_id=caller, security=security)
+    return asyncio.run(_wait(search, timeout_s, random.Random()))
 
 
-async def _wait(
-    address: str | Sequence[str], timeout_s: float | None, *, security: Security
-) -> RunSettings:
-    search = LeaderSearch(address, name="settings", security=security)
+async def _wait(search: LeaderSearch, timeout_s: float | None, rng: random.Random) -> RunSettings:
+    address = ",".join(search.leadership.addresses)
     backoff = Backoff()
     last = None
     try:
@@ -72,7 +75,7 @@ async def _wait(
                     if last is None or last.reason is not error.reason:
                         _LOG.info("waiting for the synchronizer at %s: %s", address, error)
                     last = error
-                await asyncio.sleep(backoff.failed(random.random()))
+                await asyncio.sleep(search.pause_s(backoff.failed(rng.random())))
     except TimeoutError:
         raise last or DilocoError(
             Reason.UNAVAILABLE, f"{address} did not answer within {timeout_s} s"

@@ -4,7 +4,8 @@ The leader lease only proves that a leader reaches Redis. It may still be cut of
 or wait for a disk that never answers. One rule covers all such faults:
 
 1. A leader is *stalled* when its next round is overdue, and the round does not simply wait for
-   learners that are training. `StallDetector` decides this, and the leader tells its standbys.
+   learners that are training. It is also stalled if its updates reach no quorum, although rounds
+   go on. `StallDetector` decides this, and the leader tells its standbys.
 2. A standby *offers* to lead if it could be elected and its disk works. If the leader lacks
    learners, a quorum of them must also be asking the standby for a leader. `Relief` decides this.
 3. The leader steps down at the first offer. If none of the standbys that may take over answers, the
@@ -23,7 +24,7 @@ from typing import Final
 from decoupled_diloco.errors import Reason
 from decoupled_diloco.protocol import TIMEOUTS_BETWEEN_PROBES
 from synchronizer_server.core.roster import Learner
-from synchronizer_server.core.rounds import Round, RoundState
+from synchronizer_server.core.rounds import RoundState
 from synchronizer_server.core.state import CoreState
 
 _TIMEOUTS_TO_STALL: Final = 1.5
@@ -31,6 +32,9 @@ _TIMES_THE_LONGEST: Final = 4.0
 _NUM_RECENT_ROUNDS: Final = 100
 _SLOWEST_S_PER_ELEMENT: Final = 1e-6
 """Several times what one core needs to flatten an element, or a slow disk to write it."""
+
+_STEPS_TO_APPLY: Final = 4
+"""A learner applies an update within fewer steps of its arrival, and reports that."""
 
 _TIMEOUTS_TO_COUNT: Final = 0.5
 """A caller counts after this many timeouts. If it could reach the leader, it would have joined."""
@@ -56,12 +60,22 @@ class Stall:
     num_callers_needed: int = 0
 
 
+@dataclass(frozen=True, slots=True)
+class _Lag:
+    """The versions that a learner held when it began to lack an update, and when that was."""
+
+    known_global_steps: tuple[int, ...]
+    local_step: int
+    since: float
+
+
 class StallDetector:
     """Judges the progress of one term. Call `check` several times per lease timeout.
 
     A long round is not necessarily a stall. Learners may need any time for a step, and pushes and
     standbys have their own deadlines while their bytes arrive. The time allowed for the hub's own
-    work grows with the size of a fragment and with the duration of recent rounds.
+    work grows with the size of a fragment and with the duration of recent rounds. A single overdue
+    round was an outage, and does not count among them.
     """
 
     def __init__(self, state: CoreState, now: float) -> None:
@@ -70,14 +84,19 @@ class StallDetector:
         self._progressed_at = now
         self._busy_since: float | None = None
         self._recent_s: deque[float] = deque([0.0], maxlen=_NUM_RECENT_ROUNDS)
+        self._is_overdue = self._was_overdue = False
+        self._lags: dict[str, _Lag] = {}
 
-    def check(self, now: float, *, num_elements: int, holds_lease: bool) -> Stall | None:
+    def check(
+        self, now: float, *, num_elements: int, holds_lease: bool, store_hang: str = ""
+    ) -> Stall | None:
         """Returns the stall, or None if the leader works or waits for learners that train.
 
         Args:
             now: seconds on the core's clock.
             num_elements: the most elements that one process merges and stores in a round.
             holds_lease: whether the leader holds its lease.
+            store_hang: describes a write that hangs, for which joins wait too; empty if none does.
         """
         state = self._state
         self._note_progress(now)
@@ -93,10 +112,18 @@ class StallDetector:
             size_s = _SLOWEST_S_PER_ELEMENT * num_elements * num_fragments
             busy_s = now - self._busy_since
             if busy_s >= least_s + size_s + _TIMES_THE_LONGEST * max(self._recent_s):
+                self._is_overdue = True
                 return Stall(f"it has waited {busy_s:.0f} s for {work}")
-        if now < self._progressed_at + least_s or self._is_being_seeded(now):
+        is_late = now >= self._progressed_at + least_s
+        if is_late and store_hang and not work:
+            return Stall(store_hang)
+        deprived = self._find_deprived(now, least_s)
+        if not (is_late or deprived) or self._is_being_seeded(now):
             return None
-        num_reached = sum(map(self._is_reached, state.roster.live()))
+        num_reached = sum(
+            x.learner_id not in deprived and not (is_late and self._fails_to_push(x, now, least_s))
+            for x in state.roster.live()
+        )
         if num_reached >= state.quorum:
             return None
         cause = f"it reaches {num_reached} learners, and the quorum is {state.quorum}"
@@ -113,7 +140,10 @@ class StallDetector:
     def _note_progress(self, now: float) -> None:
         position = (self._state.seeded, self._state.committed)
         if position != self._position:
-            self._recent_s.append(0.0 if self._busy_since is None else now - self._busy_since)
+            if self._was_overdue or not self._is_overdue:
+                self._recent_s.append(0.0 if self._busy_since is None else now - self._busy_since)
+            self._was_overdue = self._is_overdue
+            self._is_overdue = False
             self._position = position
             self._progressed_at = now
             self._busy_since = None
@@ -145,26 +175,52 @@ class StallDetector:
         is_uploading = now < state.seed_progress_at + state.settings.push_timeout_s
         return state.seed_persisting or (state.seeder is not None and is_uploading)
 
-    def _is_reached(self, learner: Learner) -> bool:
-        """Whether a live learner receives our messages. Heartbeats prove only the reverse path."""
-        rounds = self._state.rounds
-        return not (rounds and _ignores(learner, rounds[0]))
+    def _find_deprived(self, now: float, least_s: float) -> set[str]:
+        """Returns the learners that step and apply no update, as if only small packets arrive."""
+        state = self._state
+        lags, self._lags = self._lags, {}
+        deprived = set()
+        for learner in state.roster.live():
+            known = learner.known_global_steps
+            if max(known, default=state.committed) >= state.committed:
+                continue
+            lag = lags.get(learner.learner_id)
+            if lag is None or lag.known_global_steps != known:
+                lag = _Lag(known, learner.local_step, now)
+            self._lags[learner.learner_id] = lag
+            num_steps = learner.local_step - lag.local_step
+            if now >= lag.since + least_s and num_steps >= _STEPS_TO_APPLY:
+                deprived.add(learner.learner_id)
+        return deprived
 
+    def _fails_to_push(self, learner: Learner, now: float, least_s: float) -> bool:
+        """Whether a live learner misses the oldest round's pull, or its push has got stuck.
 
-def _ignores(learner: Learner, round_: Round) -> bool:
-    """Whether the learner ignored a pull of this round, and has not answered another since."""
-    if (pending := round_.pending.get(learner.learner_id)) is not None:
-        return pending.is_pulled_again and pending.progressed_at is None
-    is_accepted = learner.learner_id in round_.accepted
-    return round_.dropped.get(learner.learner_id) is Reason.NO_PROGRESS and not is_accepted
+        Heartbeats prove only that small packets come from the learner.
+        """
+        if not self._state.rounds:
+            return False
+        round_ = self._state.rounds[0]
+        if (pending := round_.pending.get(learner.learner_id)) is None:
+            is_accepted = learner.learner_id in round_.accepted
+            return round_.dropped.get(learner.learner_id) is Reason.NO_PROGRESS and not is_accepted
+        if pending.progressed_at is None:
+            return pending.is_pulled_again
+        if pending.held_for:
+            return False
+        usual_s = learner.transfer_s
+        timeout_s = self._state.settings.push_timeout_s
+        limit_s = timeout_s / 4 if usual_s is None else _TIMES_THE_LONGEST * usual_s
+        return now >= pending.progressed_at + least_s + limit_s
 
 
 class Relief:
     """Decides whether a standby would do better than its stalled leader.
 
-    A *caller* is a learner that asks this standby for a leader during the stall. If a handover does
-    not help, the leader was not at fault. A former leader therefore offers to lead again only after
-    its successor has merged rounds, or after a pause that doubles with each handover.
+    A *caller* is a learner that asks this process for a leader during the stall. If a handover does
+    not help, the leader was not at fault. A former leader therefore rests until its successor has
+    merged rounds, or for a time that doubles with each handover. The rest only keeps it from
+    repeating what has failed, so callers still count unless it had them while it lacked learners.
 
     Args:
         timeout_s: the lease timeout, seconds.
@@ -177,6 +233,8 @@ class Relief:
         self._handed_over_step = 0
         self._rest_s = 0.0
         self._rests_until = -math.inf
+        self._has_lacked_learners = False
+        self._callers_in_vain: frozenset[str] = frozenset()
 
     def on_notice(self, num_callers_needed: int | None) -> None:
         """Records the leader's `Stall.num_callers_needed`, or None if it is not stalled."""
@@ -185,7 +243,7 @@ class Relief:
             self._calls.clear()
 
     def on_call(self, caller: str, now: float) -> None:
-        """Records that a learner has asked this standby for a leader."""
+        """Records that a learner has asked this process for a leader."""
         has_room = caller in self._calls or len(self._calls) < _MAX_CALLERS
         if self._num_needed is not None and has_room:
             first_at, _ = self._calls.get(caller, (now, now))
@@ -193,6 +251,9 @@ class Relief:
 
     def on_handed_over(self, global_step: int, now: float) -> None:
         """Records that this process has given up the lead after publishing ``global_step``."""
+        self._has_lacked_learners = bool(self._num_needed)
+        self._callers_in_vain = frozenset(self._calls if self._num_needed else ())
+        self.on_notice(None)
         self._handed_over_step = global_step
         self._rest_s = 2 * self._rest_s or _TIMEOUTS_TO_RETRY * self._timeout_s
         self._rests_until = now + self._rest_s
@@ -206,10 +267,14 @@ class Relief:
 
     def is_wanted(self, now: float) -> bool:
         """Whether to offer to lead, provided that this standby is able to."""
-        if self._num_needed is None or now < self._rests_until:
+        if self._num_needed is None:
             return False
         forgotten_at = now - _TIMEOUTS_TO_FORGET * self._timeout_s
         self._calls = {k: x for k, x in self._calls.items() if x[1] > forgotten_at}
         counted_at = now - _TIMEOUTS_TO_COUNT * self._timeout_s
-        num_callers = sum(first_at <= counted_at for first_at, _ in self._calls.values())
-        return num_callers >= self._num_needed
+        callers = {k for k, (first_at, _) in self._calls.items() if first_at <= counted_at}
+        if now >= self._rests_until:
+            return len(callers) >= self._num_needed
+        is_about_learners = self._has_lacked_learners or self._num_needed > 0
+        num_new = len(callers - self._callers_in_vain)
+        return is_about_learners and num_new >= max(self._num_needed, 1)

@@ -309,8 +309,8 @@ class JoinHandler:
     async def _check_layout(self, request: pb.JoinRequest) -> list[TensorSpec]:
         """Fixes the layout, or checks the learner's; returns its frozen tensors that are in it."""
         engine = self._engine
-        # Parsing many tensors is slow, so it must not block the event loop.
-        runner = engine.deps.committer.store_runner
+        # Parsing many tensors is slow, so it must neither block the loop nor wait for a disk.
+        runner = engine.deps.tensors_runner
         trainable, frozen = await runner.submit(lambda: _read_tensors(request))
         shared = shared_specs(frozen, engine.layout)
         tensors = trainable + shared
@@ -324,7 +324,7 @@ class JoinHandler:
             first.log()
             return shared
         if self._frozen is None:
-            description = await runner.submit(self._store.read_run)
+            description = await engine.deps.committer.store_runner.submit(self._store.read_run)
             self._frozen = FrozenWeights(description)
             self._fingerprints = Fingerprints(description)
         self._fingerprints.check(request)

@@ -19,12 +19,15 @@ logger = logging.getLogger(__name__)
 _CHECKS_PER_TIMEOUT: Final = 8
 
 
-async def wait_for_relief(engine: Engine, election: Election, clock: Callable[[], float]) -> str:
+async def wait_for_relief(
+    engine: Engine, election: Election, relief: Relief, clock: Callable[[], float]
+) -> str:
     """Watches the leader's progress until it is stalled and a standby offers to lead.
 
     Args:
         engine: the engine of the term.
         election: this process's election resources.
+        relief: learns of the stall and the handover, for this process's time as a standby.
         clock: the election's monotonic seconds, which pass even while the engine's clock pauses.
 
     Returns:
@@ -41,14 +44,19 @@ async def wait_for_relief(engine: Engine, election: Election, clock: Callable[[]
         await asyncio.sleep(timeout_s / _CHECKS_PER_TIMEOUT)
         replicas.barrier.impaired("learners", is_impaired=detector.is_cut_off(deps.clock()))
         stall = detector.check(
-            deps.clock(), num_elements=_largest_range(engine), holds_lease=leadership.holds()
+            deps.clock(),
+            num_elements=_largest_range(engine),
+            holds_lease=leadership.holds(),
+            store_hang=deps.store_hang(),
         )
         replicas.announce(stall)
+        relief.on_notice(None if stall is None else stall.num_callers_needed)
         recent = clock() - timeout_s / 2
         if stall is None:
             working_at = clock()
         elif successor := replicas.core.volunteer(since=max(recent, working_at)):
             deps.journal.write("handover", standby_id=successor, cause=stall.cause)
+            relief.on_handed_over(engine.core.state.committed, clock())
             return f"handing over to standby {successor}, because {stall.cause}"
         leadership.core.yields = working_at < recent and replicas.core.is_unanswered(since=recent)
 
@@ -84,7 +92,7 @@ class Offers:
         self._changes = ChangeLogger(logger)
 
     def on_call(self, caller: str) -> None:
-        """Records that a learner has asked this standby for a leader."""
+        """Records that a learner has asked this process for a leader."""
         self.relief.on_call(caller, self._clock())
 
     def on_notice(self, num_callers_needed: int | None) -> bool:

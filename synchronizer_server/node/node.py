@@ -249,8 +249,7 @@ class Node:
         """Gives the term up once it makes no progress and a standby offers to lead."""
         assert self._copy is not None, "an election has standbys"
         clock = self._resources.clock
-        why = await wait_for_relief(engine, election, clock)
-        self._copy.offers.relief.on_handed_over(engine.core.state.committed, clock())
+        why = await wait_for_relief(engine, election, self._copy.offers.relief, clock)
         election.leadership.core.defer_to_peers(why, clock())
         await asyncio.shield(election.leadership.give_up(why))
 

@@ -91,8 +91,7 @@ class Switchboard:
             that process has no peers, and so no status yet.
         promote: handles a forced promotion; None if this synchronizer has no peers.
         on_claim: receives a leadership claim that a peer relays.
-        on_waiting_learner: receives the name of each learner that asks for a working leader while
-            this process does not lead.
+        on_waiting_learner: receives the name of each learner that asks for a working leader.
         key: signs the status for peers; empty if there are none.
     """
 
@@ -209,11 +208,11 @@ class SwitchedAdmin(_Switched, admin_pb2_grpc.AdminServiceServicer):
     async def GetRun(
         self, request: admin_pb2.GetRunRequest, context: Context
     ) -> admin_pb2.GetRunResponse:
-        """Describes the run. A standby refuses, but notes which learner is waiting for a leader."""
+        """Notes which learner waits for a leader, and describes the run. A standby refuses."""
         board = self._board
+        if name := request.waiting_learner_id:
+            board.on_waiting_learner(name[:MAX_ID_CHARS])
         if board.admin is None:
-            if name := request.waiting_learner_id:
-                board.on_waiting_learner(name[:MAX_ID_CHARS])
             await refuse(context, board.not_leading())
         return await board.admin.GetRun(request, context)
 

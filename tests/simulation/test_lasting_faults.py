@@ -19,7 +19,7 @@ BOTH = (Party.LEADER, Party.STANDBY)
 def test_every_case_has_a_name_of_its_own_that_repeats_it():
     cases = all_cases()
     assert [Case.parse(str(x)) for x in cases] == cases
-    assert len({(x.hub, x.num_sites, frozenset(x.faults)) for x in cases}) == len(cases)
+    assert len({(x.hub, x.num_sites, frozenset(x.faults), x.earlier) for x in cases}) == len(cases)
 
 
 def test_every_set_of_cut_links_is_enumerated_up_to_a_swap_of_the_sites():
@@ -75,6 +75,15 @@ def test_a_standby_replaces_a_leader_that_hears_everything_but_can_only_reach_re
     result = CliRunner().invoke(main, ["--lasting", name, "0"])
     assert result.exit_code == 0, result.output
     assert result.output.startswith(f"{name} 0: the standby takes over, pause ")
+
+
+@pytest.mark.parametrize(
+    "faults",
+    ["east-to-leader:small_packets,west-to-leader:small_packets", "leader:disk_hung,east:starting"],
+)
+def test_a_standby_replaces_a_leader_that_answers_but_takes_no_push_or_join(faults):
+    outcome = run_case(Case.parse(f"plain/2/{faults}"))
+    assert (outcome.has_failed_over, outcome.problems) == (True, ()), outcome.end_state
 
 
 def test_the_oracle_notices_a_missing_handover_and_a_false_status(monkeypatch):

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import random
 from concurrent.futures import Future
 from types import SimpleNamespace
 
 import pytest
 
 from decoupled_diloco.errors import DilocoError, Reason
-from decoupled_diloco.security.credentials import PLAINTEXT
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
 from learner_client.core.progress import ProgressMeter
@@ -102,7 +102,24 @@ def test_wait_for_settings_outlasts_its_timeout_only_while_a_load_advances(
             "learner_client.transport.leaders.GrpcTransport", lambda *_, **__: calls
         )
         with pytest.raises(DilocoError, match="loading"):
-            await run_info._wait("127.0.0.1:1", 10.0, security=PLAINTEXT)
+            await run_info._wait(
+                LeaderSearch("127.0.0.1:1", name="settings"), 10.0, random.Random()
+            )
         assert 10.0 <= clock() - began - last_advance_s <= 12.0
 
     run_in_virtual_time(main())
+
+
+def test_a_script_that_waits_for_the_settings_asks_the_standby_to_lead(monkeypatch):
+    callers = []
+
+    async def get_run(request):
+        callers.append(request.waiting_learner_id)
+        raise DilocoError(Reason.RUN_MISMATCH if callers[-1] else Reason.NOT_LEADING, "no")
+
+    calls = SimpleNamespace(get_run=get_run, aclose=lambda: asyncio.sleep(0))
+    monkeypatch.setattr("learner_client.transport.leaders.GrpcTransport", lambda *_, **__: calls)
+    monkeypatch.setenv("DILOCO_LEARNER_ID", "east")
+    with pytest.raises(DilocoError):
+        run_info.wait_for_settings("127.0.0.1:1", timeout_s=5.0)
+    assert callers == ["", "east"]

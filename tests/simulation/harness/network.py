@@ -7,8 +7,13 @@ import math
 import random
 from collections import defaultdict
 from dataclasses import dataclass
+from typing import Final
 
 from tests.simulation.harness.loop import Scheduler
+
+_RETRANSMISSION_S: Final = 0.2
+_MOST_RETRANSMISSION_S: Final = 3.0
+"""Acknowledgments of later packets end a longer series of losses early."""
 
 
 @dataclass(slots=True)
@@ -21,12 +26,16 @@ class Link:
         latency_s: added to the drawn latency of every message.
         busy_until: virtual time at which it has carried the tensors that wait for it.
         silent_since: virtual time from which it swallows every packet, without any error.
+        drops_large: whether it swallows full-size packets, as a tunnel with a smaller MTU does.
+        packet_loss: share of its packets that TCP must send again.
     """
 
     bytes_per_s: float = math.inf
     latency_s: float = 0.0
     busy_until: float = 0.0
     silent_since: float = math.inf
+    drops_large: bool = False
+    packet_loss: float = 0.0
 
 
 class Network:
@@ -98,6 +107,13 @@ class Network:
         if self.happens(self.delayed):
             return self.rng.uniform(0.2, 4.0)
         return 0.001 + 0.02 * self.rng.random() ** 2
+
+    def retransmission_s(self, sender: str, receiver: str) -> float:
+        """Draws the time that TCP needs to get a packet through. Its timeout doubles each time."""
+        total_s = 0.0
+        while self.happens(self.links[sender, receiver].packet_loss):
+            total_s = min(2 * total_s + _RETRANSMISSION_S, _MOST_RETRANSMISSION_S)
+        return total_s
 
     def transfer_s(self) -> float:
         """Draws the extra time of a message that carries tensors."""

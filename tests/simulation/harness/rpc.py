@@ -7,6 +7,9 @@ are lost, and each side notices after a delay of its own.
 A silent link is worse. It stands for a proxy that still acknowledges TCP, so only gRPC's pings
 reveal it, with the timeouts of the shipped channels. If one direction works, it goes on carrying
 the messages of open connections, but no new connection comes about.
+
+A link that drops large packets blocks a call's direction for good at its first tensors or its first
+long message. Other calls go on, because bulk data has connections of its own.
 """
 
 from __future__ import annotations
@@ -56,6 +59,8 @@ _EXPIRED: Final = _Status(grpc.StatusCode.DEADLINE_EXCEEDED, "Deadline Exceeded"
 _CANCELLED: Final = _Status(grpc.StatusCode.CANCELLED)
 
 _TRANSFERS: Final = (PushRequest, WatchResponse, ReadResponse)
+
+_MTU_BYTES: Final = 1400
 
 _Frame = bytes | _Signal | _Status
 
@@ -167,17 +172,22 @@ class _Direction:
         self._arrives_at = 0.0
         self._packet: list[_Frame] = []
         self._packet_leaves_at = -1.0
+        self._is_blocked = False
 
     def send(self, frame: _Frame, leaves_at: float, *, is_transfer: bool = False) -> None:
         """Sends a frame. Frames that leave together share a packet, except for tensors."""
+        network = self._call.network
+        is_large = is_transfer or (isinstance(frame, bytes) and len(frame) > _MTU_BYTES)
+        self._is_blocked |= is_large and network.links[self.ends].drops_large
+        if self._is_blocked and frame is not _Signal.CANCEL:
+            return
         if frame is _Signal.CANCEL:  # the handler gets some time for what has arrived before
             leaves_at = max(leaves_at, self._arrives_at)
         if leaves_at == self._packet_leaves_at and not is_transfer:
             self._packet.append(frame)
             return
-        network = self._call.network
         delay_s = network.latency_s() + (network.transfer_s() if is_transfer else 0.0)
-        delay_s += network.links[self.ends].latency_s
+        delay_s += network.links[self.ends].latency_s + network.retransmission_s(*self.ends)
         self._packet = [frame]
         self._packet_leaves_at = leaves_at
         self._arrives_at = max(self._arrives_at, leaves_at + delay_s)

@@ -133,6 +133,35 @@ def test_the_time_for_the_own_work_follows_recent_rounds():
     assert after_s == pytest.approx(4 * 60 + 1.5 * TIMEOUT_S, abs=1.0)
 
 
+@pytest.mark.parametrize(("outages_s", "allowed_s"), [((20, 0), 4.5), ((20, 20), 84.5)])
+def test_one_overdue_round_buys_no_time_but_a_lasting_slowness_does(outages_s, allowed_s):
+    leader = Watched()
+    s = leader.script
+    s.auto = {"push", "merge"}
+    for seconds in outages_s:
+        s.report("a", "b")
+        until = s.now + seconds
+        while leader.run(CHECK_S, heard="ab") and s.now < until:
+            s.advance(CHECK_S)
+        s.persisted(s.core.state.committed + 1)
+    assert leader.run(600, stepping="ab")[1] == pytest.approx(allowed_s, abs=4.0)
+
+
+@pytest.mark.parametrize("deprived", ["a", "ab"])
+def test_a_leader_that_merges_is_stalled_if_its_updates_reach_no_quorum(deprived):
+    leader = Watched()
+    s = leader.script
+    s.auto = set(ACTIONS)
+    stalls = []
+    for _ in range(round(2 * TIMEOUT_S / CHECK_S)):
+        for learner in s.core.state.roster:
+            applied = 0 if learner.learner_id in deprived else s.core.state.committed
+            learner.known_global_steps = (applied,) * s.P
+        stalls.append(leader.run(CHECK_S, stepping="ab")[0])
+    assert stalls[-1] is None if deprived == "a" else stalls[-1].num_callers_needed == 1
+    assert not any(stalls[: round(TIMEOUT_S / CHECK_S)])
+
+
 def test_a_round_that_waits_for_a_standby_stalls_only_a_leader_without_the_lease():
     leader = Watched()
     s = leader.script
@@ -178,16 +207,37 @@ def test_a_quorum_of_different_learners_must_call_during_the_stall():
     assert not relief.is_wanted(60.0), "they have stopped calling"
 
 
+def hand_over(relief, global_step, now, *, num_lacking=0, callers=""):
+    """Gives up the lead in a stall, after which the successor's own work is overdue."""
+    relief.on_notice(num_lacking)
+    for caller in callers:
+        relief.on_call(caller, now)
+    relief.on_handed_over(global_step, now)
+    relief.on_notice(0)
+
+
+@pytest.mark.parametrize(
+    ("own", "reached", "successors", "is_wanted"),
+    [(0, "a", 1, True), (0, "a", 0, False), (1, "", 1, True), (1, "", 0, True), (1, "a", 1, False)],
+)
+def test_a_former_leader_offers_at_once_what_has_not_failed(own, reached, successors, is_wanted):
+    relief = Relief(TIMEOUT_S)
+    hand_over(relief, 7, 0.0, num_lacking=own, callers=reached)
+    relief.on_notice(successors)
+    assert not relief.is_wanted(5.0)
+    relief.on_call("a", 5.0)
+    assert relief.is_wanted(7.0) is is_wanted
+
+
 def test_a_former_leader_rests_ever_longer_unless_its_successor_merges():
     relief = Relief(TIMEOUT_S)
-    relief.on_notice(0)
-    relief.on_handed_over(7, 0.0)
+    hand_over(relief, 7, 0.0)
     relief.on_stored(8)
     assert [relief.is_wanted(now) for now in (299.0, 300.0)] == [False, True]
-    relief.on_handed_over(8, 1000.0)
+    hand_over(relief, 8, 1000.0)
     assert [relief.is_wanted(now) for now in (1599.0, 1600.0)] == [False, True]
-    relief.on_handed_over(8, 2000.0)
+    hand_over(relief, 8, 2000.0)
     relief.on_stored(10)
     assert relief.is_wanted(2001.0)
-    relief.on_handed_over(10, 3000.0)
+    hand_over(relief, 10, 3000.0)
     assert relief.is_wanted(3300.0)

@@ -1,7 +1,8 @@
 """The enumeration of lasting faults.
 
 A *party* is a process, or all learners of a site. It is named after its role before the fault. A
-*case* is a hub, a quorum and faults, written as ``plain/2/leader-to-east:cut,redis:slow``.
+*case* is a hub, a quorum and faults, written as ``plain/2/leader-to-east:cut,redis:slow``. Faults
+before a ``+`` are *earlier* ones, which end as the others begin.
 """
 
 from __future__ import annotations
@@ -32,13 +33,20 @@ class Party(StrEnum):
 
 
 class Harm(StrEnum):
-    """What a fault does. A link can only be cut or slow."""
+    """What a fault does. The first four can hit a link."""
 
     CUT = auto()
+    SMALL_PACKETS = auto()
+    """The link drops every full-size packet."""
+    LOSSY = auto()
     SLOW = auto()
     FROZEN = auto()
     STALLING = auto()
     """The process freezes again and again, for longer than the leader lease lasts."""
+    CRASHING = auto()
+    """The process dies again and again, soon after each start."""
+    STARTING = auto()
+    """A site's learners start anew. Like the shipped trainer, they first ask for the settings."""
     DISK_FULL = auto()
     DISK_HUNG = auto()
     DISK_SLOW = auto()
@@ -84,10 +92,14 @@ class Hub(StrEnum):
 
 
 SITES: Final = (Party.EAST, Party.WEST)
-SLOWING: Final = frozenset({Harm.SLOW, Harm.STALLING, Harm.DISK_SLOW})
+SLOWING: Final = frozenset({Harm.SLOW, Harm.LOSSY, Harm.STALLING, Harm.DISK_SLOW})
 """The harms after which a party or a link still works."""
+CUTTING: Final = frozenset({Harm.CUT, Harm.SMALL_PACKETS})
+"""The harms after which a link carries no tensors."""
 
 _OF_LINKS: Final = (Harm.CUT, Harm.SLOW)
+_OF_PACKETS: Final = (Harm.SMALL_PACKETS, Harm.LOSSY)
+_OF_RESTARTS: Final = (Harm.CRASHING, Harm.STARTING)
 _OF_PROCESSES: Final = (Harm.FROZEN, Harm.SLOW, Harm.STALLING)
 _OF_DISKS: Final = (Harm.DISK_FULL, Harm.DISK_HUNG, Harm.DISK_SLOW)
 
@@ -124,7 +136,7 @@ class Fault:
         where, _, what = text.partition(":")
         party, _, peer = where.replace("-and-", "-to-").partition("-to-")
         fault = cls(Harm(what), Party(party), Party(peer) if peer else None, "-and-" in where)
-        harms = _OF_LINKS if peer else harms_of(fault.party)
+        harms = _OF_LINKS + _OF_PACKETS if peer else harms_of(fault.party) + _OF_RESTARTS
         if fault.harm not in harms:
             raise ValueError(f"{where} cannot be {what}; choose from {', '.join(harms)}")
         return fault
@@ -138,14 +150,17 @@ class Case:
         hub: the fleet's hub.
         num_sites: how many of the two sites the quorum needs.
         faults: the faults; none for a healthy fleet.
+        earlier: faults of disks or cut links, which last for a while and end at that moment.
     """
 
     hub: Hub
     num_sites: int
     faults: tuple[Fault, ...]
+    earlier: tuple[Fault, ...] = ()
 
     def __str__(self) -> str:
-        return f"{self.hub}/{self.num_sites}/{','.join(map(str, self.faults))}"
+        phases = (self.earlier, self.faults) if self.earlier else (self.faults,)
+        return f"{self.hub}/{self.num_sites}/{'+'.join(','.join(map(str, x)) for x in phases)}"
 
     @classmethod
     def parse(cls, text: str) -> Case:
@@ -153,18 +168,31 @@ class Case:
         parts = text.split("/")
         if len(parts) != 3 or parts[1] not in {"1", "2"}:
             raise ValueError("expected HUB/1/FAULTS or HUB/2/FAULTS, as in plain/1/leader:frozen")
-        faults = tuple(Fault.parse(x) for x in parts[2].split(",") if x)
-        case = cls(Hub(parts[0]), int(parts[1]), faults)
-        if absent := {x for fault in faults for x in fault.parties} - case.hub.parties:
+        earlier, faults = (
+            tuple(Fault.parse(x) for x in text.split(",") if x)
+            for text in parts[2].rpartition("+")[::2]
+        )
+        case = cls(Hub(parts[0]), int(parts[1]), faults, earlier)
+        if any(x.harm not in {Harm.CUT, *_OF_DISKS} for x in earlier):
+            raise ValueError("only a cut link or a fault of a disk can end; choose one before +")
+        if absent := {x for fault in earlier + faults for x in fault.parties} - case.hub.parties:
             raise ValueError(f"the hub {case.hub} has no {min(absent)}; choose another hub")
         return case
 
     @property
     def kind(self) -> str:
         """The sort of its faults, under which summaries count it."""
-        if len(self.faults) != 1:
-            return "several links cut" if self.faults else "no fault"
-        (fault,) = self.faults
+        if self.earlier:
+            return "after another"
+        if any(x.harm is Harm.STARTING for x in self.faults):
+            return "sites starting"
+        if not self.faults:
+            return "no fault"
+        fault, *others = self.faults
+        if fault.harm in _OF_PACKETS:
+            return f"link {fault.harm.replace('_', ' ')}"
+        if others:
+            return "several links cut"
         if fault.harm in _OF_DISKS:
             return fault.harm.replace("_", " ")
         return f"{'process' if fault.peer is None else 'link'} {fault.harm}"
@@ -219,7 +247,45 @@ def all_cases() -> list[Case]:
             cases += _with_quorums(hub, chosen)
     for chosen in _cuts():
         cases += _with_quorums(Hub.PLAIN, chosen)
-    return cases
+    for chosen in (*_packet_faults(), *_restarts()):
+        cases += _with_quorums(Hub.PLAIN, chosen)
+    return cases + [Case(Hub.PLAIN, 1, later, earlier) for earlier, later in _sequences()]
+
+
+def _of_both_sites(harm: Harm, party: Party) -> Iterator[tuple[Fault, ...]]:
+    """Yields a fault of a synchronizer's links to all sites, in each direction and in both."""
+    yield from zip(*(_directions(harm, (party, x)) for x in SITES), strict=True)
+
+
+def _packet_faults() -> Iterator[tuple[Fault, ...]]:
+    for harm in _OF_PACKETS:
+        for link in (_HUB_LINKS[0], *_EAST_LINKS):
+            yield from ((x,) for x in _directions(harm, link))
+        yield from _of_both_sites(harm, Party.LEADER)
+
+
+def _restarts() -> Iterator[tuple[Fault, ...]]:
+    """Yields the processes that keep crashing, and the faults during which all sites start."""
+    yield from ((Fault(Harm.CRASHING, x),) for x in (Party.LEADER, Party.STANDBY, Party.EAST))
+    starts = tuple(Fault(Harm.STARTING, x) for x in SITES)
+    of_leader = [(Fault(x, Party.LEADER),) for x in (Harm.FROZEN, Harm.DISK_HUNG)]
+    for faults in (*of_leader, *_of_both_sites(Harm.CUT, Party.LEADER)):
+        yield faults + starts
+
+
+def _sequences() -> Iterator[tuple[tuple[Fault, ...], tuple[Fault, ...]]]:
+    """Yields earlier and later faults, after which either synchronizer may be the one that works.
+
+    The earlier ones stop both synchronizers, so that no round lies between them and the later ones.
+    """
+
+    def ways_to_stop(party: Party) -> list[tuple[Fault, ...]]:
+        of_disk = [(Fault(x, party),) for x in (Harm.DISK_FULL, Harm.DISK_HUNG)]
+        return [*of_disk, tuple(Fault(Harm.CUT, party, x, is_mutual=True) for x in SITES)]
+
+    for first, second in itertools.product(*map(ways_to_stop, (Party.LEADER, Party.STANDBY))):
+        yield first + second, first
+        yield first + second, second
 
 
 def _directions(harm: Harm, link: _Link) -> tuple[Fault, Fault, Fault]:

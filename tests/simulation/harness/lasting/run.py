@@ -19,8 +19,8 @@ from decoupled_diloco.v1 import admin_pb2 as pb
 from decoupled_diloco.v1.admin_pb2_grpc import AdminServiceStub
 from tests.simulation.harness.convergence import run_until
 from tests.simulation.harness.fleet import SimulatedFleet
-from tests.simulation.harness.lasting.cases import SITES, SLOWING, Case, Harm, Party
-from tests.simulation.harness.lasting.injection import STEP_S, cast_of, inject, new_fleet
+from tests.simulation.harness.lasting.cases import CUTTING, SITES, SLOWING, Case, Fault, Harm, Party
+from tests.simulation.harness.lasting.injection import STEP_S, cast_of, heal, inject, new_fleet
 from tests.simulation.harness.lasting.survival import Need, can_call, unmet_needs
 from tests.simulation.harness.learner import SimulatedLearner
 from tests.simulation.harness.loop import Process
@@ -32,6 +32,8 @@ MAX_PAUSE_S: Final = 20.0
 WATCH_S: Final = 90.0
 """How long a fault is watched at most. The last connection across a silent link ends after 65 s."""
 
+_EARLIER_S: Final = 15.0
+"""How long earlier faults last."""
 _LOOK_S: Final = 10.0
 _LAST_S: Final = 2 * _LOOK_S
 """The end of the watch, in which the fleet must have settled."""
@@ -110,6 +112,7 @@ def run_case(case: Case, seed: int = 0) -> Outcome:
             assert is_warm, "the fleet does not start"
             scheduler.run(scheduler.now + rng.uniform(0.0, STEP_S))
             operator = _Operator(fleet, case)
+            operator.pass_earlier_faults()
             operator.start()
             outcome = operator.watch(seed)
             for loop in scheduler.loops:
@@ -144,6 +147,17 @@ class _Operator(Process):
         self._was_falsely_healthy = False
         self._marks: deque[dict[str, tuple[int, int]]] = deque(maxlen=round(_LAST_S / _LOOK_S))
 
+    def pass_earlier_faults(self) -> None:
+        """Advances virtual time through the earlier faults, whose pause and terms do not count."""
+        if not self._case.earlier:
+            return
+        for fault in self._case.earlier:
+            inject(self._fleet, self._cast, fault)
+        self.scheduler.run(self._began_at + _EARLIER_S)
+        heal(self._fleet)
+        self._round_times[0] = self._began_at = self.scheduler.now
+        self._first_term = self._fleet.counts["terms"]
+
     async def main(self) -> None:
         """Runs until the simulation ends."""
         fleet = self._fleet
@@ -175,7 +189,7 @@ class _Operator(Process):
         of any other case ends as soon as its fleet merges at full pace and has no problem.
         """
         faults = self._case.faults
-        is_silent = len(faults) == 1 and faults[0].harm in {Harm.CUT, Harm.FROZEN}
+        is_silent = len(faults) == 1 and faults[0].harm in {*CUTTING, Harm.FROZEN}
         for count in range(1, round(WATCH_S / _LOOK_S) + 1):
             self._marks.append({x.name: self._progress_of(x) for x in self._fleet.learners})
             self.scheduler.run(self._began_at + count * _LOOK_S)
@@ -190,7 +204,7 @@ class _Operator(Process):
 
     def _progress_of(self, learner: SimulatedLearner) -> tuple[int, int]:
         """Returns the newest round that a learner has received, and the newest that merged it."""
-        received = max(x.version.global_step for x in learner.held.values())
+        received = max((x.version.global_step for x in learner.held.values()), default=0)
         merged = (
             node.record.global_step
             for node in self._fleet.oracle.lineages.nodes.values()
@@ -272,12 +286,19 @@ class _Operator(Process):
             if merged == merged_before and not is_slow:
                 yield f"{site} is not merged"
             assert learner.data is not None, "the run leases its data"
-            if learner.data.status.num_lost:
+            if learner.data.status.num_lost and not self._has_unrecorded_leases(site):
                 yield f"{site} loses its data leases"
+
+    def _has_unrecorded_leases(self, site: Party) -> bool:
+        """Whether a site started under a leader that could not record the end of its old leases."""
+        faults = {Fault(Harm.STARTING, site), Fault(Harm.DISK_HUNG, Party.LEADER)}
+        return faults <= set(self._case.faults)
 
     def _check_stop(self, lacks: dict[Party, set[Need]]) -> Iterator[str]:
         """Yields the failures of a fleet that could not merge."""
-        if self._round_times[-1] > self._began_at + MAX_PAUSE_S:
+        # Pushes may still arrive over a link that drops the updates, and are then merged safely.
+        may_push = any(x.harm is Harm.SMALL_PACKETS for x in self._case.faults)
+        if self._round_times[-1] > self._began_at + MAX_PAUSE_S and not may_push:
             yield "rounds are published although that cannot be safe"
         leading = {x: y for x, y in self._statuses.items() if y.role == "leading"}
         names_cause = [

@@ -2,8 +2,9 @@
 
 It knows the faults and what the stores hold, and nothing of the election or its timeouts.
 
-- A party works unless it is frozen, or its disk is full or hung. Slowness excuses nothing.
-- A call needs both ends working and both directions of their link.
+- A party works unless it is frozen or keeps crashing, or its disk is full or hung. Slowness and
+  lost packets excuse nothing.
+- A call needs both ends working, and both directions of their link for packets of any size.
 - A synchronizer needs its disk and all its shards, and calls from as many sites as the quorum has.
   Tensors can go through it, so it needs no relay, and no link from a shard to a site or a shard.
 - It needs every published round, in its own store or from the other synchronizer.
@@ -17,7 +18,7 @@ from collections.abc import Collection
 from enum import StrEnum
 from typing import Final
 
-from tests.simulation.harness.lasting.cases import SITES, SLOWING, Case, Harm, Party
+from tests.simulation.harness.lasting.cases import CUTTING, SITES, SLOWING, Case, Harm, Party
 
 _SHARDS: Final = {
     Party.LEADER: (Party.LEADER_SHARD, Party.OTHER_SHARD),
@@ -38,12 +39,12 @@ class Need(StrEnum):
 
 def works(case: Case, party: Party) -> bool:
     """Returns whether a party works, however slowly."""
-    return all(x.harm in SLOWING for x in case.faults if x.parties == (party,))
+    return all(x.harm in {*SLOWING, Harm.STARTING} for x in case.faults if x.parties == (party,))
 
 
 def can_call(case: Case, a: Party, b: Party) -> bool:
     """Returns whether two parties can work together."""
-    is_cut = any(x.harm is Harm.CUT and set(x.parties) == {a, b} for x in case.faults)
+    is_cut = any(x.harm in CUTTING and set(x.parties) == {a, b} for x in case.faults)
     return works(case, a) and works(case, b) and not is_cut
 
 
@@ -74,6 +75,6 @@ def unmet_needs(case: Case, up_to_date: Collection[Party]) -> dict[Party, set[Ne
 
 def _own_defects(case: Case, party: Party) -> set[Need]:
     if not works(case, party):
-        is_frozen = any(x.harm is Harm.FROZEN and x.party is party for x in case.faults)
-        return {Need.PROCESS if is_frozen else Need.DISK}
+        harms = {x.harm for x in case.faults if x.parties == (party,)}
+        return {Need.PROCESS if harms & {Harm.FROZEN, Harm.CRASHING} else Need.DISK}
     return set() if all(can_call(case, party, x) for x in _SHARDS[party]) else {Need.SHARD}
