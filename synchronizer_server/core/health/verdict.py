@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final, NamedTuple
 
+from decoupled_diloco.errors import Reason
 from synchronizer_server.core.election import TERM_GAP
 from synchronizer_server.core.roster import Learner
 from synchronizer_server.core.state import CoreState
@@ -35,6 +36,9 @@ _FRUITLESS_TERMS: Final = 2
 _WAITS_FOR_STEPS: Final = frozenset({"quorum", "grace", "startup"})
 _BESIDE_MERGING: Final = frozenset({"snapshot", "claims"})
 _MAX_DETAIL_CHARS: Final = 300
+_EXPLAINED: Final[dict[str, str]] = {
+    Reason.OUT_OF_MEMORY_BUDGET: "its earlier pushes are stuck; check its link and the MTU"
+}
 
 
 class State(StrEnum):
@@ -268,7 +272,7 @@ def _describe_failed_pushes(state: CoreState) -> str:
     oldest = state.rounds[0]
     names = {*oldest.dropped, *(name for name, x in oldest.pending.items() if x.is_pulled_again)}
     failed = sorted(
-        f"{x.learner_id} ({x.last_reason})"
+        f"{x.learner_id} ({_EXPLAINED.get(x.last_reason, x.last_reason)})"
         for x in state.roster.taking_part()
         if x.learner_id in names
     )
