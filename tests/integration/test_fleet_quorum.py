@@ -20,6 +20,7 @@ def fleet(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Fleet]:
         tmp_path_factory.mktemp("quorum"),
         *("--learners", "4", "--quorum", "4", "--no-grace", "--restart", "never"),
         *("--global-steps", "0", "--pace", "0.1", "--evaluate-every", "1000"),
+        *("--data-mode", "shards"),
         settings=micro(),
     )
     try:

@@ -31,7 +31,7 @@ def fleet(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Fleet]:
     fleet = Fleet(
         tmp_path_factory.mktemp("single"),
         *("--learners", "1", "--global-steps", str(FIRST), "--pace", "0.1"),
-        *("--evaluate-every", "1000"),
+        *("--evaluate-every", "1000", "--data-mode", "shards"),
     )
     try:
         yield fleet
