@@ -61,7 +61,7 @@ def test_a_branch_inherits_settings_and_state_and_leaves_its_parent_alone(tmp_pa
             assert branch.wait() == 0, branch.text()
             assert [x["global_step"] for x in branch.rounds()] == list(range(end - 11, end + 1))
             warned = {x["reason"] for x in branch.synchronizer_lines("warning")}
-            assert warned - {"DATA_NOT_RESUMED"} == {"DATA_REPLAYED"}, "the data is divided anew"
+            assert warned <= {"DATA_NOT_RESUMED"}, "a further learner repeats no data"
             assert any(branch.files.snapshots.glob(f"*.{end}/manifest.json")), "the final one"
         main.wait_for_rounds(2)
         assert contents(main.files.snapshots) == before
