@@ -1,4 +1,4 @@
-"""No everyday Compose command strands the run of a user's script, which has fixed data shards."""
+"""No everyday Compose command strands the run of a user's script that has fixed data shards."""
 
 from __future__ import annotations
 
@@ -44,7 +44,11 @@ def test_a_run_goes_on_after_down_until_it_says_that_it_is_complete(tmp_path):
     image, base = (f"decoupled-diloco/{x}:{os.environ['IMAGE_TAG']}" for x in ("train", "learner"))
     build_readme_image(image, base)
     fleet = ComposeFleet(
-        LEARNER_IMAGE=image, LEARNER_COMMAND=COMMAND, PACE=0.1, DILOCO_TOTAL_GLOBAL_STEPS=0
+        LEARNER_IMAGE=image,
+        LEARNER_COMMAND=COMMAND,
+        PACE=0.1,
+        DILOCO_TOTAL_GLOBAL_STEPS=0,
+        DILOCO_DATA_MODE="shards",
     )
     up = ("up", "--detach", "--no-build", "--scale=evaluator=0")
     fleet.compose("--profile", "tools", "down", "--volumes", "--remove-orphans")

@@ -232,7 +232,7 @@ def test_a_scenario_of_everything_runs_to_its_verdict(
         raise result.exception
     said = json.loads((tmp_path / "result/chaos.json").read_text())
     assert said["verdict"] == "passed", result.output
-    assert said["recipe"] == "fast"
+    assert said["recipe"] == "auto"
     assert result.return_value == 0, result.output
     assert len(said["strikes"]) == 6
     assert {"KILL", "STOP", "CONT"} <= {word for _, command in fake.executed for word in command}
