@@ -33,6 +33,7 @@ TEXT = np.frombuffer(" ".join(" ".join(topics.values()).split()).encode(), np.ui
 SEQUENCES = np.lib.stride_tricks.sliding_window_view(TEXT.astype(np.int32), LENGTH + 1)[::LENGTH]
 TRAINING = SEQUENCES[:-256]
 HELD_OUT = SEQUENCES[-256:]
+LOADER = DataLoader(TRAINING, BATCH, shuffle=True, drop_last=True, collate_fn=np.stack)
 
 # The layers are stacked, and attention splits one side of each matrix into heads.
 AXES = {
@@ -112,11 +113,10 @@ def train() -> None:
     step = jax.jit(train_step, donate_argnums=(0, 1), out_shardings=(*shardings, None))
     # Compiling before the join keeps the fleet from taking this learner for a slow one.
     step = step.lower(params, opt_state, TRAINING[:BATCH], PEAK_RATE).compile()
-    loader = DataLoader(TRAINING, BATCH, shuffle=True, drop_last=True, collate_fn=np.stack)
 
     with JaxLearner(params, opt_state, axes=AXES) as learner:
         params, opt_state = learner.state
-        for batch in learner.batches(loader):
+        for batch in learner.batches(LOADER):
             rate = schedule(learner.progress)
             learner.record_learning_rate(rate)
             params, opt_state, loss = step(params, opt_state, batch, rate)

@@ -23,7 +23,6 @@ from torch import nn
 
 from learner_client import Learner
 from learner_client.integrations.jax import JaxLearner
-from learner_client.integrations.loading import FleetBatchSampler
 
 sys.path.append(str(Path(__file__).parents[2] / "examples"))
 import flax_transformer as example
@@ -86,10 +85,9 @@ def train_twin():
         automatic="declared",
     ) as learner:
         READY.touch()
-        sampler = FleetBatchSampler(learner, len(example.TRAINING), example.BATCH)
-        for indices in learner.batches(sampler):
+        for batch in learner.batches(example.LOADER):
             optimizer.param_groups[0]["lr"] = example.schedule(learner.progress)
-            compute_twin_loss(model, example.TRAINING[indices]).backward()
+            compute_twin_loss(model, batch).backward()
             nn.utils.clip_grad_norm_(model.parameters(), 1.0)
             optimizer.step()
             optimizer.zero_grad()

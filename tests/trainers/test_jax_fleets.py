@@ -24,7 +24,7 @@ pytestmark = pytest.mark.release
 EXAMPLE = EXAMPLES / "flax_transformer.py"
 TWINS = Path(__file__).with_name("jax_twins.py")
 # The pace gives both libraries the same speed, and so the same rounds.
-FLEET = ("--learners=2", "--data-mode=leases", "--pace=0.06")
+FLEET = ("--learners=2", "--pace=0.06")
 
 
 def launch(folder, num_devices=1):
@@ -132,7 +132,7 @@ def test_the_launcher_of_a_container_stops_and_resumes_the_example(tmp_path):
     train = ["diloco-learner", "train", address, "--run-dir=run", "--learner-id=learner-0"]
     variables = {"DILOCO_COMMAND": f"python {EXAMPLE}", "JAX_NUM_CPU_DEVICES": "1"}
     with (
-        fleet.started(*serve, "--data-mode=leases", "--total-tokens=80000"),
+        fleet.started(*serve, "--total-tokens=80000"),
         contextlib.ExitStack() as stack,
     ):
         first = Process(stack, train, tmp_path / "first", variables, cwd=tmp_path)
