@@ -82,7 +82,6 @@ def train_twin():
         optimizer,
         tokens_per_step=example.BATCH * example.LENGTH,
         embedding_names=["embed_embedding", "positions_embedding"],
-        automatic="declared",
     ) as learner:
         READY.touch()
         for batch in learner.batches(example.LOADER):
@@ -91,7 +90,6 @@ def train_twin():
             nn.utils.clip_grad_norm_(model.parameters(), 1.0)
             optimizer.step()
             optimizer.zero_grad()
-        learner.adopt_published()
     print(f"held-out loss {compute_twin_loss(model, example.HELD_OUT):.6f}")
     save_file(model.state_dict(), f"{NAME}.safetensors")
 
