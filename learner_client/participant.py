@@ -157,7 +157,7 @@ class Participant(ABC):
             self._own_schedule.num_calls += outcome is not Outcome.LEASED
             return outcome
 
-        return Passes(self._script, fleet, meet=meet, follow_run=follow_run)
+        return Passes(self._script, fleet, meet=meet, adopt=self._adopt_met, follow_run=follow_run)
 
     def _check_schedule(self) -> None:
         """Raises ``CONFIG_CONFLICT`` if the rate follows a progress that this call spoils."""
@@ -358,6 +358,11 @@ class Participant(ABC):
         num_samples: int | None,
     ) -> None:
         check_not_capturing()
+        if self._passes.is_step_void:
+            self._passes.has_untrained_stand_in = False
+            self._loss = self._num_samples = None
+            self._adopt_met()
+            return
         self._transfers.begin_boundary()  # The device is training, so this wait is no overhead.
         if (
             pause_s := self._options.client.pause_after(time.perf_counter() - self._stepped_at)
@@ -424,6 +429,7 @@ class Participant(ABC):
 
         In a run with a budget, it repeats the data until ``finished`` or ``draining``. Otherwise it
         ends after its passes, waits for the other sites, and leaves the run's model in ``model``.
+        If nothing is left for this site, it yields one batch anyway, whose training is undone.
 
         Args:
             loader: any iterable. An iterator gives only one epoch. Its parts get ``set_epoch``. In
@@ -443,7 +449,7 @@ class Participant(ABC):
         call = self._passes.open(
             loader, self.settings, epochs=epochs, start=start, shuffle_seed=shuffle_seed
         )
-        self._has_batches = True
+        self._has_batches = call.needs_batch = True
         return LoopBatches(call, self._may_go_on, self._on_batch)
 
     def _meet(self, *, is_last: bool = False) -> Outcome | None:
@@ -454,10 +460,14 @@ class Participant(ABC):
         with self.paused(), replacing_weights(self._own_module):
             outcome = Outcome(self._call("meet", lambda session: session.rest(is_last=is_last)))
         if outcome is Outcome.MET:
-            self.adopt_published()
-            if self._weights is not None:
-                self._weights.follow_all()
+            self._adopt_met()
         return outcome
+
+    def _adopt_met(self) -> None:
+        """Writes the model that all sites have after a meeting."""
+        self.adopt_published()
+        if self._weights is not None:
+            self._weights.follow_all()
 
     def _meet_at_end(self, reason: str) -> None:
         """Holds the last meeting, if the script has ended by itself and its length is the run's."""

@@ -87,6 +87,7 @@ class Division:
         sizes: the positions that each group of ranks takes per batch, or one size for all.
         is_grouped: whether a batch is a list of items, and not a single one.
         drops_last: whether a partial batch is left out.
+        head: the items of the first batch.
         walker: finds the item at a position; None if the position is itself the index.
         estimate: the items that a stream states to have in an epoch, or 0.
         has_turned: whether the iteration has ended only to restart the workers in another epoch.
@@ -98,6 +99,7 @@ class Division:
     sizes: list[int]
     is_grouped: bool
     drops_last: bool
+    head: Sequence[Any]
     walker: Walker | None = None
     estimate: int = 0
     has_turned: bool = False
@@ -180,6 +182,13 @@ class Division:
             self.fleet.on_root(lambda data: data.return_reserve(self.source, 0))
         self._num_ends = num_ends
         return items
+
+    def load_head(self) -> Any:  # noqa: ANN401 - a batch
+        """Returns the first batch, without a lease and without moving the loader."""
+        drawn = list(self.head) if self.is_grouped else self.head[0]
+        if is_map_style(self.loader):
+            return next(iter(probing.with_sampler(self.loader, [drawn])))
+        return self.loader[drawn] if self.walker is None else drawn
 
     def begin_pass(self) -> None:
         """Forgets where the previous call of ``batches`` has ended."""
@@ -300,7 +309,8 @@ class Divider:
         sizes = [batch_size for batch_size, *_ in of_groups]
         drops_last = getattr(getattr(loader, "batch_sampler", None), "drop_last", False)
         is_grouped = getattr(loader, "batch_sampler", None) is not None
-        return Division(self._fleet, loader, source, sizes, is_grouped, drops_last)
+        head = range(min(plain.batch_size, length))
+        return Division(self._fleet, loader, source, sizes, is_grouped, drops_last, head)
 
     def _continue_items(self, loader: Any, names: set[str]) -> Division | None:  # noqa: ANN401
         """Returns a division that continues a recorded source; None if the loader has other items.
@@ -353,6 +363,7 @@ class Divider:
             sizes=[batch_size or 1] * (len(digests) if is_dealt else 1),
             is_grouped=bool(batch_size),
             drops_last=loader.batch_sampler.drop_last if batch_size else is_stream,
+            head=head[: batch_size or 1],
             walker=walker,
             estimate=inspection.length_of(loader) if is_stream else 0,
         )

@@ -47,7 +47,7 @@ from learner_client.services.schedule_driver import (
     rewind,
 )
 from learner_client.services.script import Script
-from learner_client.services.spans import find_span, is_deepspeeds, is_spent
+from learner_client.services.spans import find_end, find_span, is_deepspeeds, is_spent
 
 _KEY: Final = "own_schedule"
 _RATE_TOLERANCE: Final = 0.05
@@ -125,6 +125,7 @@ class OwnSchedule:
         self._of_peer: _Record | None = None
         self._schedulers: dict[str, Any] | None = None  # None until they have been looked for.
         self._bounded = weakref.WeakKeyDictionary[LRScheduler, int]()
+        self._lengths = weakref.WeakKeyDictionary[LRScheduler, tuple[int, int]]()
         self._final_states = weakref.WeakKeyDictionary[LRScheduler, dict[str, Any]]()
         self._counts_at_join: dict[LRScheduler, int] = {}
         self._hooks = contextlib.ExitStack()
@@ -167,6 +168,8 @@ class OwnSchedule:
         """Sets the rates for an inner step, before the first of its optimizers steps."""
         if (record := self._record) is None or self._is_prepared or is_capturing():
             return
+        if self._passes().is_step_void:
+            return
         self._is_prepared = True
         if not self._has_stepped:
             self._begin(record)
@@ -187,6 +190,12 @@ class OwnSchedule:
             if not count or (self._is_stage and name not in record.origins):
                 record.origins[name] = fleet_steps - count  # It belongs to a later stage.
             target = int((fleet_steps - record.origins.get(name, 0)) * record.stride(name))
+            if (
+                target > count
+                and not record.origins.get(name)
+                and (length := self._find_length(scheduler, fleet_steps))
+            ):
+                target = min(target, int(length * self._progress().share))
             if target > count:
                 behind[scheduler] = target
         self._move(behind, is_bounded=False)
@@ -201,7 +210,21 @@ class OwnSchedule:
 
     def _count_fleet_steps(self) -> float | None:
         """Returns the steps that one process would have needed; None unless sites share passes."""
-        return self._passes().count_fleet_steps(self._progress()) if self._schedulers else None
+        progress = self._progress()
+        # Without a length of the data, a schedule is rather written for a limit on the steps.
+        is_sized = self._schedulers and progress.total_samples
+        return self._passes().count_fleet_steps(progress) if is_sized else None
+
+    def _find_length(self, scheduler: LRScheduler, fleet_steps: float) -> int:
+        """Returns the steps of a schedule, or 0. One that is too short for the passes must last.
+
+        The script may leave its loop at that step, and each site then takes all of those steps.
+        """
+        total = self._progress().total_samples
+        if self._lengths.get(scheduler, (0, 0))[0] != total:
+            planned = int(fleet_steps / self._progress().share)
+            self._lengths[scheduler] = total, find_end(scheduler, planned)
+        return self._lengths[scheduler][1]
 
     def _begin(self, record: _Record) -> None:
         """Looks for schedulers before the first step, and continues the recorded ones."""

@@ -9,6 +9,9 @@ A call is read in one of three ways:
 
 If the run has no length of its own, a call ends after its passes over the data. The learner then
 rests at a meeting, from which it may return with the samples that another site has lost.
+
+Such a call may have nothing for this site, as when a restarted script repeats its epochs. It then
+yields one *stand-in*, so that code like ``total / num_batches`` works. A step on it is undone.
 """
 
 from __future__ import annotations
@@ -17,7 +20,7 @@ import itertools
 import math
 import weakref
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any, Final, TypeVar
+from typing import Any, Final, TypeVar, cast
 
 import torch
 
@@ -64,9 +67,11 @@ class Passes:
         script: the process's declarations.
         fleet: reaches the leases and the other ranks.
         meet: rests at the next meeting. It returns None if the caller is not the training thread.
+        adopt: overwrites the weights with the published ones.
         follow_run: brings the run's progress to the schedulers on all ranks.
 
     Attributes:
+        has_untrained_stand_in: whether the newest batch is one, and no step has followed it.
         is_seeded: whether the script has asked for a seed of its own to draw its data.
         is_complete: whether the newest call has made its passes, and no step has followed.
         has_length: whether a call has set the length of the run.
@@ -79,11 +84,14 @@ class Passes:
         fleet: Fleet,
         *,
         meet: Callable[[], Outcome | None],
+        adopt: Callable[[], None],
         follow_run: Callable[[], None],
     ) -> None:
         self.script = script
         self.fleet = fleet
         self.meet = meet
+        self.adopt = adopt
+        self.has_untrained_stand_in = False
         self.follow_run = follow_run
         self.is_seeded = False
         self.is_complete = False
@@ -163,6 +171,12 @@ class Passes:
     def _is_in_training_mode(self) -> bool:
         return getattr(self.script.model, "training", False)
 
+    @property
+    def is_step_void(self) -> bool:
+        """Whether a step would train a stand-in now."""
+        are_open = (call.has_stood_in and not call.is_closed for call in list(self._calls))
+        return self.has_untrained_stand_in or any(are_open)
+
     def before_step(self) -> None:
         """Tells the leases how many of the batches so far this step has trained."""
         self.is_complete = False
@@ -223,6 +237,8 @@ class Call(Cursor[T]):
         num_given: the batches yielded since the last step, plus that step's `num_ahead`.
         num_ahead: batches that a trainer has fetched, but does not train in this step.
         samples_per_step: see `Passes`.
+        needs_batch: whether it is a script's own loop, and has yielded nothing yet.
+        has_stood_in: whether it has yielded one.
         is_trainers: whether a trainer's callback reads it, and so trains all its batches.
     """
 
@@ -240,6 +256,8 @@ class Call(Cursor[T]):
         self.num_ahead = 0
         self.samples_per_step = 0
         self.is_trainers = False
+        self.needs_batch = False
+        self.has_stood_in = False
         self._passes = passes
         self._is_first_batch = True
         self._num_dropped = 0
@@ -270,6 +288,10 @@ class Call(Cursor[T]):
 
     def next_batch(self) -> T:
         """See `Cursor`. At the end of its passes, it waits for the other sites."""
+        if self.has_stood_in:
+            self._passes.adopt()  # Even a forward pass changes buffers.
+            self._end(Outcome.MET)
+            raise StopIteration
         while True:
             try:
                 return self.next_own_batch()
@@ -279,6 +301,14 @@ class Call(Cursor[T]):
                 outcome = None if self.epochs else Outcome.STOPPED
                 if self.epochs and self._passes.fleet.are_all_reading:
                     outcome = self._passes.meet()
+                is_empty = outcome is Outcome.MET and self.needs_batch
+                if (
+                    is_empty
+                    and isinstance(self.cursor, DividedCursor)
+                    and self.cursor.division.head
+                ):
+                    self.has_stood_in = self._passes.has_untrained_stand_in = True
+                    return cast("T", self.cursor.division.load_head())
                 if outcome is not Outcome.LEASED:
                     self._end(outcome)
                     raise
@@ -293,6 +323,7 @@ class Call(Cursor[T]):
         is_counted = self.epochs and isinstance(cursor, Reader)
         batch = self._next_recorded(cursor) if is_counted else cursor.next_batch()  # type: ignore[arg-type]
         self.num_given += 1
+        self.needs_batch = self._passes.has_untrained_stand_in = False
         if self.epochs and self._is_first_batch and self._passes.fleet.are_all_reading:
             self._is_first_batch = False
             self._passes.follow_run()  # Only now is the run's length known.

@@ -131,6 +131,7 @@ class ReplacedWeights(WeightObserver):
     def follow_all(self) -> None:
         """Follows every trained tensor from now on. Call it right after a step."""
         self._names = self._all_names
+        self._before_step = []
         self._expected = self._sample()
 
     def have_changed(self) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import bisect
+import itertools
 from collections.abc import Callable
 from typing import Final
 
@@ -14,6 +15,7 @@ from learner_client.core.schedule import Span
 
 _NEGLIGIBLE: Final = 1e-3
 """A schedule that ends above this fraction of its peak rate may be meant to stay there."""
+_NUM_PROBES: Final = 256
 
 Factor = Callable[[int], float]
 """The function of a ``LambdaLR``."""
@@ -49,6 +51,30 @@ def find_span(scheduler: LRScheduler, trainer_steps: int | None = None) -> Span 
             warmups = [getattr(x, "total_iters", 0) for x, span in parts if span is None]
             return Span(max(lengths), max(warmups, default=0)) if lengths else None
     return None
+
+
+def find_end(scheduler: LRScheduler, limit: int) -> int:
+    """Returns a schedule's length, or the step at which a function has decayed before ``limit``.
+
+    Returns 0 if it finds neither.
+    """
+    if span := find_span(scheduler):
+        return span.length
+    if not isinstance(scheduler, schedulers.LambdaLR):
+        return 0
+    steps = sorted({int(limit ** (number / _NUM_PROBES)) for number in range(_NUM_PROBES)})
+    has_decayed = False
+    for before, step in itertools.pairwise(steps):
+        try:
+            old, new = (scheduler.lr_lambdas[0](x) for x in (before, step))
+            # After its end, a decay stays constant, falls below 0, or rises again.
+            if has_decayed and (new >= old or old <= 0):
+                return before
+            # A single drop is a milestone, and no decay.
+            has_decayed = new < old < scheduler.lr_lambdas[0](before - 1)
+        except Exception:  # The script's function may fail beyond its end.
+            return before
+    return 0
 
 
 def _span_of_function(factor: Factor, trainer_steps: int | None) -> Span | None:

@@ -276,6 +276,11 @@ class JaxLearner(Learner):
             self._params.refill()
             self._buffers.refill()
 
+    def _adopt_met(self) -> None:
+        super()._adopt_met()
+        self._params.refill()
+        self._buffers.refill()
+
     def _adopt_if_complete(self) -> None:
         if self.finished:  # The script cannot change the learner's arrays.
             self._adopt_final()

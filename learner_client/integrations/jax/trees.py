@@ -100,7 +100,7 @@ class Tree:
                 Reason.CONFIG_CONFLICT,
                 f"the loop has trained on outdated {self.label}, which would undo the fleet's "
                 "work; write `params, opt_state = learner.step(...)`, and `params, opt_state = "
-                "learner.state` after entering, wait_synced and adopt_published",
+                "learner.state` after entering, batches, wait_synced and adopt_published",
             )
         if structure != self._structure:
             raise UsageError(

@@ -159,7 +159,7 @@ async def test_a_rate_that_differs_is_reported_journaled_and_resolved(tmp_path):
 
 
 @pytest.mark.asyncio
-async def test_a_warm_up_on_the_loops_own_steps_differs_after_a_restart_but_not_a_late_start():
+async def test_a_warm_up_on_the_loops_own_steps_stops_a_restart_but_not_a_late_start():
     def rate(loop):
         return 1e-3 * min(loop.num_steps / 40, 1)
 
@@ -169,8 +169,8 @@ async def test_a_warm_up_on_the_loops_own_steps_differs_after_a_restart_but_not_
             await train(a, b, steps=10, to=4)
             assert warnings_of(fleet) == []
         async with Loop(fleet, "b", rate=rate) as b:
-            await train(a, b, to=a.learner.global_step + 4)
-            assert warnings_of(fleet) == [("RATES_DIFFER", False)]
+            with pytest.raises(DilocoError, match="has begun again at 0"):
+                await b.step()
 
 
 @pytest.mark.asyncio

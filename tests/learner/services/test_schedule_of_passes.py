@@ -1,15 +1,18 @@
 """Learning rates in a run whose length is the script's passes over its data."""
 
 import contextlib
+import math
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import torch
 from torch.optim import lr_scheduler as schedulers
+from torch.utils.data import DataLoader
 
 from learner_client import Learner, UsageError
-from tests.support.learner.learner_kit import descend, make_model
+from learner_client.services.spans import find_end
+from tests.support.learner.learner_kit import descend, flat, make_model
 from tests.support.learner.published_kit import synchronizer
 
 NUM_BATCHES = 40
@@ -48,7 +51,10 @@ class Site:
         return Learner(self.model, self.optimizer, tokens_per_step=1, **self.options, **options)
 
     def step(self, learner, epoch):
+        before = learner.local_step
         descend(self.model, self.optimizer)
+        if learner.local_step == before:  # It was on a stand-in.
+            return
         self.rates.setdefault(epoch, []).append(self.optimizer.param_groups[0]["lr"])
         learner.wait_synced(0.2, global_step=learner.local_step // 4)  # Steps this fast outrun it.
 
@@ -81,6 +87,55 @@ def test_sites_that_share_the_passes_end_a_schedule_of_steps_together():
         assert sum(map(len, rates.values())) < NUM_STEPS - 20
         for epoch in (1, 2):
             assert rates[epoch][0] == pytest.approx(0.1 * (1 - epoch / NUM_EPOCHS), abs=0.01)
+
+
+def test_a_schedule_for_a_limit_on_the_steps_is_not_hurried():
+    data = list(range(100 * NUM_BATCHES))
+    for rates in run_two_sites(lambda x: linear(x, 30), "step", data=data, killed_at=(0, 30)):
+        assert rates[0] == pytest.approx([0.1 * (1 - step / 30) for step in range(30)])
+
+
+@pytest.mark.each_value
+@pytest.mark.parametrize(
+    ("factor", "end"),
+    [
+        (lambda t: 1 - t / 100, 100),
+        (lambda t: min(t / 10, (1 + math.cos(math.pi * t / 100)) / 2), 100),
+        (lambda t: max(0.1, 1 - t / 100), 90),
+        (lambda t: math.sqrt(1 - t / 100), 100),
+        (lambda t: 1 - t / 256, 0),
+        (lambda t: 0.5 ** (t // 90), 0),
+    ],
+)
+def test_a_function_shows_where_its_decay_ends(factor, end):
+    site = Site(None, lambda optimizer: schedulers.LambdaLR(optimizer, factor))
+    assert find_end(site.scheduler, 256) == pytest.approx(end, abs=3)
+
+
+@pytest.mark.each_value
+@pytest.mark.parametrize(
+    "create",
+    [
+        lambda: DATA[:6],
+        lambda: DataLoader(DATA[:6], 2),
+        lambda: DataLoader(DATA, 2, sampler=DATA[:6]),
+        lambda: iter(DATA[:6]),
+    ],
+)
+def test_a_call_with_nothing_left_yields_a_batch_that_changes_nothing(create):
+    def run():
+        site = Site(fleet, halving)
+        with site.enter() as learner:
+            for epoch in range(2):
+                batches = []
+                for batch in learner.batches(create()):
+                    batches.append(torch.as_tensor(batch).tolist())
+                    site.step(learner, epoch)
+        return batches, flat(site.model).tolist(), learner.global_step
+
+    with run_of_passes() as fleet:
+        batches, *trained = run()
+        assert run() == (batches[:1], *trained)
 
 
 def test_a_schedule_of_epochs_is_not_hurried_even_if_each_has_one_step():
