@@ -370,7 +370,7 @@ class Reason(StrEnum):
     FLATTENING_SKIPPED = "FLATTENING_SKIPPED"
     """The hub is too small for flattening, so rounds take Nesterov's plain step.
 
-    Remedy: Give it the cores, memory or synchronizer shards that the message names.
+    Remedy: Give it what the message names, and resume with the recipe that it names.
     """
     RELAY_LOST = "RELAY_LOST"
     """A site's relay is gone, so its link carries the traffic of every learner.

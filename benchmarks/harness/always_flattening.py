@@ -7,9 +7,9 @@ from __future__ import annotations
 
 from unittest import mock
 
-from synchronizer_server.capacity.flattening import FlatteningBudget
 from synchronizer_server.cli import main
+from synchronizer_server.leader.flattening import Flattening
 
 if __name__ == "__main__":
-    with mock.patch.object(FlatteningBudget, "skips", return_value=False):
+    with mock.patch.object(Flattening, "skips", return_value=False):
         main()

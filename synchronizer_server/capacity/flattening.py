@@ -1,14 +1,13 @@
-"""Decides in which rounds the hub can afford to flatten; see docs/outer-optimizers.md#a-small-hub.
+"""Judges whether a hub can afford to flatten; see docs/outer-optimizers.md#a-small-hub.
 
-The *load* is the time that flattening takes, as a share of the time between two rounds. It is known
-from the unit costs before the first round, and corrected by the times that are then measured.
+The *load* is the time that flattening takes, as a share of the time between two rounds. It follows
+from the unit costs and is never measured, so a busy hub trains the same model as an idle one.
 """
 
 from __future__ import annotations
 
 import math
 import statistics
-from collections import deque
 from typing import Final, NamedTuple
 
 from decoupled_diloco import machine
@@ -19,19 +18,13 @@ from synchronizer_server.capacity import costs
 from synchronizer_server.merge.flattening import busiest_times_s, usable_cores
 
 MOST_LOAD: Final = 0.8
-"""Above this load, flattening stops. The rest of the time is for the other work of a round."""
-_RESUMING_LOAD: Final = 0.6
-_TRIAL_LOAD: Final = 2.0
-"""Up to this known load, single rounds are still tried, since the machine may be faster."""
+"""The load to plan for. The rest of the time is for the other work of a round."""
+_BEARABLE_LOAD: Final = 2.0
+"""Up to this load, longer rounds cost less than plain steps, and the machine may be faster."""
 
 _FREE_S: Final = 0.01
 """A round may always take this long. Its messages and its writes take as much anyway."""
 _UNKNOWN_PERIOD_S: Final = 1.0
-
-_PAUSE_SYNCS: Final = 4
-"""The shortest pause, which doubles with each stop, and the shortest time between two trials."""
-_FEWEST_TIMES: Final = 3
-_MOST_TIMES: Final = 5
 
 NO_KERNELS: Final = "the hub lacks the C kernels; install gcc and reinstall decoupled-diloco there"
 
@@ -57,86 +50,44 @@ class Hub(NamedTuple):
 
 
 class FlatteningBudget:
-    """The decisions of one term.
-
-    Attributes:
-        problem: why flattening is paused, with the remedy; empty while it is not.
-    """
+    """Compares the cost of flattening one model with a hub. Each lack comes with its remedy."""
 
     def __init__(self, layout: Layout, run: RunSettings, num_shards: int) -> None:
-        self.problem = ""
         self._work_s = busiest_times_s(layout, run, num_shards)
         self._mean_s = statistics.fmean(self._work_s)
         self._memory = costs.memory_with_matrices(layout, run, num_shards)
-        self._begin(1.0)
 
-    def _begin(self, cores: float) -> None:
-        """Forgets what was measured on other cores."""
-        self._cores = cores
-        self._slowness: deque[float] = deque(maxlen=_MOST_TIMES)
-        self._pause = _PAUSE_SYNCS * len(self._work_s)
-        self._too_slow = ""
-        self._resumes_at = self._tries_at = 0
+    def find_lack(self, hub: Hub, period_s: float) -> str:
+        """Returns why a run with so many seconds between rounds should never flatten, if it is so.
 
-    def skips(self, global_step: int, fragment: int, hub: Hub, period_s: float) -> bool:
-        """Decides whether a round takes the plain step.
-
-        Args:
-            global_step: the round.
-            fragment: its fragment.
-            hub: the hub as it is now.
-            period_s: the planned time between two rounds; 0 while the fleet's pace is unknown.
+        Shards that cannot reach each other are no reason, because that fault may pass.
         """
+        lasting = hub._replace(obstacle=NO_KERNELS if hub.obstacle == NO_KERNELS else "")
+        return self.find_obstacle(lasting) or self._lack_of_cores(hub, period_s)
+
+    def find_obstacle(self, hub: Hub) -> str:
+        """Returns why the hub cannot flatten at any pace; empty if it can."""
         if not self._mean_s:
-            return False  # the model has no matrices
-        is_free = not hub.obstacle and self._mean_s / min(hub.cores, 1) <= _FREE_S
-        self.problem = "" if is_free else hub.obstacle or self._lack_of_memory(hub)
-        if is_free or self.problem:
-            return not is_free
-        if hub.cores != self._cores:
-            self._begin(hub.cores)
-        if period_s:
-            skips = self._is_too_slow(global_step, fragment, max(period_s, _FREE_S))
-        else:
-            skips = self._work_s[fragment] / hub.cores > _UNKNOWN_PERIOD_S
-        self.problem = self._too_slow
-        return skips
+            return ""  # the model has no matrices
+        return hub.obstacle or ("" if self._is_free(hub) else self._lack_of_memory(hub))
 
-    def observe(self, fragment: int, seconds: float) -> None:
-        """Records how long the flattening of a round took."""
-        if self._is_typical(fragment):
-            self._slowness.append(seconds * self._cores / self._work_s[fragment])
+    def is_long(self, fragment: int, hub: Hub) -> bool:
+        """Whether a round is too costly to flatten while the fleet's pace is unknown."""
+        return self._work_s[fragment] > _UNKNOWN_PERIOD_S * hub.cores
 
-    def _is_typical(self, fragment: int) -> bool:
-        """Whether a fragment has enough work to show the hub's speed."""
-        return self._work_s[fragment] > self._mean_s / 2
+    def _is_free(self, hub: Hub) -> bool:
+        return self._mean_s <= _FREE_S * min(hub.cores, 1)
 
-    def _is_too_slow(self, global_step: int, fragment: int, period_s: float) -> bool:
-        load = known_load = self._mean_s / self._cores / period_s
-        if len(self._slowness) >= _FEWEST_TIMES:
-            load *= statistics.median_low(self._slowness)  # one stall must not stop it
-        if not self._too_slow and load > MOST_LOAD:
-            self._too_slow = self._lack_of_cores(load, period_s)
-            self._resumes_at = self._tries_at = global_step + self._pause
-            self._pause *= 2
-        elif global_step >= self._resumes_at and load <= _RESUMING_LOAD:
-            self._too_slow = ""
-        elif self._too_slow and global_step >= self._tries_at and self._is_typical(fragment):
-            # The slower a trial is, the later comes the next, so they cost about 2 % of the time.
-            self._tries_at = global_step + round(_PAUSE_SYNCS * len(self._work_s) * max(load, 1))
-            return min(load, known_load) > _TRIAL_LOAD
-        return bool(self._too_slow)
-
-    def _lack_of_cores(self, load: float, period_s: float) -> str:
-        needed = math.ceil(self._cores * load / _RESUMING_LOAD)
-        has_shards = len(self._memory) > 1
-        holder = "each shard" if has_shards else "the synchronizer"
-        links = ". Slow links between the shards have the same effect" if has_shards else ""
+    def _lack_of_cores(self, hub: Hub, period_s: float) -> str:
+        period_s = max(period_s, _FREE_S)
+        if self._is_free(hub) or self._mean_s <= _BEARABLE_LOAD * period_s * hub.cores:
+            return ""
+        needed = math.ceil(self._mean_s / period_s / MOST_LOAD)
+        holder = "each shard" if len(self._memory) > 1 else "the synchronizer"
         return (
-            f"flattening takes {load * period_s:.2g} s per round on {self._cores:g} of the hub's "
-            f"cores, but a round is due every {period_s:.2g} s; give {holder} {needed} cores and "
-            f"--threads {needed} (in diloco run, --merge-threads), or add synchronizer shards"
-            f"{links}"
+            f"flattening takes {self._mean_s / hub.cores:.2g} s per round on {hub.cores:g} of the "
+            f"hub's cores, but a round is due every {period_s:.2g} s; give {holder} {needed} cores "
+            f"and --threads {needed} (in diloco run, --merge-threads), or add synchronizer shards"
         )
 
     def _lack_of_memory(self, hub: Hub) -> str:

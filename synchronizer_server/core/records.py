@@ -87,12 +87,14 @@ class Extensions:
         term_ends: the term and last global step of each recent term that this record descends from.
         fine_tuned_from: the first round of the last fine-tuning in the run or an ancestor, or 0.
         corpus: the start of the hash of the shipped trainer's corpus; empty for a user's script.
+        flattening: the run and recipe for which the hub was judged, and what it lacked to flatten.
         unknown: the JSON text of whatever a later release has added, by its key.
     """
 
     term_ends: tuple[tuple[int, int], ...] = ()
     fine_tuned_from: int = 0
     corpus: str = ""
+    flattening: tuple[str, str] = ("", "")
     unknown: Mapping[str, str] = field(default_factory=dict)
 
 

@@ -73,14 +73,12 @@ class Merged:
             frozen piece. The state is then stored and sent whole. Later steps need no special case
             to leave the piece unchanged, so every release can replay them.
         is_skipped: whether the step was skipped, because it would have produced NaN or infinity.
-        flattening_s: the time that the work on whole matrices took, if the leader has measured it.
     """
 
     state: FragmentState
     update: Update
     entry: LogEntry | None = None
     is_skipped: bool = False
-    flattening_s: float = 0.0
 
 
 def log_codec(codec_up: str) -> Codec:

@@ -376,7 +376,7 @@ class JoinHandler:
         def prepare() -> None:
             """Does the work that grows with the number of tensors."""
             self._check_capacity(layout, settings)
-            engine.rounds.estimate_flattening(layout, settings)
+            engine.rounds.flattening.estimate(layout, settings)
             description["layout"] = layout_description(layout)
 
         engine.fragments.check_serving()  # or no learner could upload the initial weights

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Sequence
-from dataclasses import replace
 from functools import cached_property, partial
 from typing import Final, TypeVar
 
@@ -172,15 +171,12 @@ class LocalFragments(Fragments):
         base = self._updates.version(fragment)
         state = self._updates.state(fragment)
         merger = self._committer.merger
-        clock = self._deps.clock
 
         def merge() -> Merged:
-            began = clock()
             gradient = merger.take_sum(
                 order.global_step, order.damping, skips_flattening=order.skips_flattening
             )
-            flattening_s = clock() - began
-            merged = merger.merge(
+            return merger.merge(
                 order.global_step,
                 fragment,
                 base,
@@ -191,7 +187,6 @@ class LocalFragments(Fragments):
                 frozen=order.frozen_pieces,
                 on_gradient=partial(self._write_ahead, fragment),
             )
-            return replace(merged, flattening_s=flattening_s)
 
         return await self._deps.tensors_runner.submit(merge)
 

@@ -10,12 +10,9 @@ from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, reach
-from decoupled_diloco.layout import Layout
-from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.telemetry.records import SiteTotals
 from decoupled_diloco.v1.shard_pb2 import PrepareRange
 from decoupled_diloco.values.data_sources import describe_source
-from synchronizer_server.capacity.flattening import FlatteningBudget
 from synchronizer_server.core import effects as fx
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.data.records import NamedSetAside, SetAside
@@ -24,14 +21,13 @@ from synchronizer_server.fragments.auto_codecs import AutoCodecs
 from synchronizer_server.fragments.commits import Persisted
 from synchronizer_server.fragments.merger import Merged
 from synchronizer_server.leader.dependencies import Dependencies
-from synchronizer_server.leader.fine_tuning import spares_flattening
+from synchronizer_server.leader.flattening import Flattening
 from synchronizer_server.leader.fragments import Fragments, Handle
 from synchronizer_server.leader.frozen import FrozenPieces
 from synchronizer_server.leader.laggards import warn_of_laggards
 from synchronizer_server.leader.positions import DataPositions
 from synchronizer_server.leader.sites.routing import Sites
 from synchronizer_server.leader.source_totals import count_by_source, describe_sources
-from synchronizer_server.merge.flattening import may_skip_flattening
 from synchronizer_server.stats.timings import Timings
 from synchronizer_server.stats.totals import Totals
 
@@ -42,11 +38,6 @@ PERSIST_RETRY_S: Final = 1.0
 
 _SOURCES_PER_ROUND: Final = 4
 """Limits how often the journal lists all sources: on average, this many sources per round."""
-
-_PLAIN_STEPS: Final = (
-    "rounds take Nesterov's plain step, which learns less per token, because {}. A new run with "
-    "recipe = finetune needs no flattening"
-)
 
 
 @dataclasses.dataclass(eq=False)
@@ -76,17 +67,8 @@ class RoundWork:
     def __post_init__(self) -> None:
         self._sources_due_at = 0
         self._quiet_until = 0  # a series of damped rounds is logged once
-        self._budget: FlatteningBudget | None = None
+        self.flattening = Flattening(self.deps)
         self.frozen = FrozenPieces()
-
-    def estimate_flattening(self, layout: Layout, settings: RunSettings) -> None:
-        """Estimates what flattening will cost. Call it in a runner, before the term's first round.
-
-        With very many matrices this takes seconds, during which the lease must be renewed.
-        """
-        if may_skip_flattening(settings):
-            shards = self.deps.shards
-            self._budget = FlatteningBudget(layout, settings, len(shards) if shards else 1)
 
     async def merge(self, effect: fx.MergeRound) -> None:
         """Computes the result of a full round."""
@@ -117,31 +99,11 @@ class RoundWork:
             compress=self.codecs.compresses(chosen),
             damping=self._damping(step),
             frozen_pieces=(frozen := self._frozen_in(step)),
-            skips_flattening=(skips := self._skips_flattening(effect)),
+            skips_flattening=(skips := self.flattening.skips(effect.fragment, self.fragments.hub)),
         )
         if self.deps.tape is not None:
             self.deps.tape.merging(step, frozen, skips_flattening=skips)
-        merged = await self.fragments.merge(order)
-        if merged is not None and self._budget is not None and not skips:
-            self._budget.observe(effect.fragment, merged.flattening_s)
-        return merged
-
-    def _skips_flattening(self, effect: fx.MergeRound) -> bool:
-        """Decides whether a round takes the plain step, and reports when that begins and ends."""
-        deps = self.deps
-        if not may_skip_flattening(deps.settings):
-            return False
-        if spares_flattening(deps.core.state):
-            return True
-        assert self._budget is not None, "it was estimated when the layout became known"
-        hub = self.fragments.hub
-        before = self._budget.problem
-        period_s = deps.core.state.pace.opening_interval_s()
-        skips = self._budget.skips(effect.global_step, effect.fragment, hub, period_s)
-        if (problem := self._budget.problem) != before:
-            message = _PLAIN_STEPS.format(problem) if problem else ""
-            deps.warnings.set(Reason.FLATTENING_SKIPPED, "hub", message)
-        return skips
+        return await self.fragments.merge(order)
 
     def _frozen_in(self, global_step: int) -> list[int]:
         """Returns the indices of the frozen pieces, which a round must not change."""

@@ -416,7 +416,7 @@ class ShardedFragments(Fragments):
                 num_elements=group.ranges(fragment)[-1].stop,
                 payload=b"",
             )
-        return Merged(state=state, update=update, flattening_s=prepared.flattening_s)
+        return Merged(state=state, update=update)
 
     async def commit(self, record: RoundRecord, *, lacks_standby: bool) -> None:
         """Runs the second phase. The round may be published once this returns."""

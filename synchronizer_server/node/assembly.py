@@ -342,7 +342,7 @@ async def _open_term(engine: Engine, resources: Resources, loaded: Loaded | None
     def prepare() -> None:
         _begin_term(engine, store, loaded)
         if engine.layout is not None:
-            engine.rounds.estimate_flattening(engine.layout, engine.deps.settings)
+            engine.rounds.flattening.estimate(engine.layout, engine.deps.settings)
 
     await runner.submit(prepare)
     _start(engine, store, loaded)

@@ -218,13 +218,11 @@ class Prepared:
         digest: the digest of the whole published copy.
         update_bytes: the size of its update, over all shards.
         is_whole: whether some shard has no log entry for it, and so no change to send.
-        flattening_s: the longest time that a shard spent on whole matrices.
     """
 
     digest: bytes
     update_bytes: int
     is_whole: bool
-    flattening_s: float
 
 
 class Group:
@@ -446,7 +444,7 @@ class Group:
         update_bytes = sum(x.update_bytes for x in results.values())
         flattening_s = max(x.flattening_seconds for x in results.values())
         self.lateness.flattening_s = max(self.lateness.flattening_s, flattening_s)
-        return Prepared(digest, update_bytes, is_whole, flattening_s)
+        return Prepared(digest, update_bytes, is_whole)
 
     async def load(self, versions: Sequence[Version], sources: Sequence[str]) -> None:
         """Has the shards store versions and make them current, copying them from ``sources``."""

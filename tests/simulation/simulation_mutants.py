@@ -429,8 +429,8 @@ SHARD_MUTANTS = (
                   "    check_digest(fragment, digest, result)\n", ""),)),
     Mutant("flattening_never_resumes", COORDINATOR,
            "reach_peers() and group is self._checked:", "reach_peers() and False:"),
-    Mutant("flattening_is_skipped_silently", f"{SERVER}.leader.round_work",
-           'deps.warnings.set(Reason.FLATTENING_SKIPPED, "hub", message)', "pass"),
+    Mutant("flattening_is_skipped_silently", f"{SERVER}.leader.flattening",
+           "if problem != self._problem:", "if False:"),
     Mutant("a_range_never_goes_through_the_leader", "learner_client.sync.routes",
            "calls = direct or self._leader", "calls = direct or self._dial(part.address)"),
 )  # fmt: skip

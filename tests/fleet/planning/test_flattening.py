@@ -34,7 +34,7 @@ def test_the_leader_flattens_on_the_planned_hub(name):
     layout, sizing = plan(name)
     budget = flattening.FlatteningBudget(layout, RUN, sizing.num_shards)
     hub = flattening.Hub(sizing.matrices.threads, (math.inf,) * sizing.num_shards)
-    assert not budget.skips(1, 1, hub, STEP_S)
+    assert not budget.find_lack(hub, STEP_S)
     assert sizing.matrices.round_s <= flattening.MOST_LOAD * STEP_S
 
 

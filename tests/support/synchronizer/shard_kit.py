@@ -151,7 +151,7 @@ def _flattening_at_any_pace():
     if not hasattr(RunSettings, "from_recipe"):  # An earlier release records its fixtures.
         return contextlib.nullcontext()
     budget = "synchronizer_server.capacity.flattening.FlatteningBudget"
-    return mock.patch(f"{budget}._is_too_slow", return_value=False)
+    return mock.patch(f"{budget}._lack_of_cores", return_value="")
 
 
 @contextlib.asynccontextmanager

@@ -16,6 +16,7 @@ from torch.optim.lr_scheduler import LinearLR
 from benchmarks.harness.polling import until
 from decoupled_diloco.outer.optimizers import isoloco_wide
 from learner_client.integrations.loading import FleetBatchSampler
+from synchronizer_server.capacity.flattening import FlatteningBudget
 from synchronizer_server.leader.status import status_message
 from synchronizer_server.node.branch import branch_stores, recipe_at
 from synchronizer_server.node.restore import restore_store
@@ -102,6 +103,22 @@ async def test_trained_weights_are_not_flattened_unless_the_operator_asks_for_it
 ):
     async with trained(tmp_path / "run", make_model(is_trained=is_trained), **values) as hub:
         assert (flatten.called, hub.is_fine_tuning) == (is_flattened, not is_flattened)
+
+
+@pytest.mark.parametrize("is_small", [False, True])
+async def test_a_run_keeps_its_first_verdict_on_the_hub_until_another_recipe_is_named(
+    is_small, tmp_path, flatten
+):
+    lacks = ["it needs 9 cores", ""][:: 1 if is_small else -1]
+    found = []
+    for lack, values in ((lacks[0], {}), (lacks[1], {}), (lacks[1], {"recipe": "fast"})):
+        with mock.patch.object(FlatteningBudget, "find_lack", return_value=lack):
+            async with trained(tmp_path / "run", make_model(), **values) as hub:
+                warnings = [x.message for x in hub.engine.deps.warnings.to_messages()]
+                flatten.reset_mock()
+                await asyncio.to_thread(train, hub, make_model(), range(999))
+        found.append((not flatten.called, any("9 cores" in x for x in warnings)))
+    assert found == [(x, x) for x in (is_small, is_small, not is_small)]
 
 
 async def test_the_decision_outlasts_a_restart_and_a_restore_until_a_recipe_is_named(
