@@ -31,6 +31,7 @@ class _Place(NamedTuple):
     sources: frozenset[str] = frozenset()
     num_met: int = 0
     meeting: int = 0
+    has_synced: bool = False
 
 
 class Meetings:
@@ -60,8 +61,6 @@ class Meetings:
         assert learner is not None, "checked"
         self._add_goals(stated)
         meeting = 0 if any(own.leases for own in response.granted) else stated.meeting
-        place = _Place(incarnation, frozenset(stated.goals), stated.num_met, meeting)
-        self._places[learner.learner_id] = place
         if meeting or learner.rest is not None:
             owed = tuple(stated.owed) if meeting else None
             self._handle(
@@ -72,13 +71,16 @@ class Meetings:
                     owed=owed,
                 )
             )
+        self._places[learner.learner_id] = _Place(
+            incarnation, frozenset(stated.goals), stated.num_met, meeting, self._has_synced(learner)
+        )
         response.num_samples, response.total_samples = self.count_samples()
         response.own_samples = sum(self._trained.get(name, 0) for name in stated.goals)
         response.has_met = bool(meeting) and self._is_over(meeting, learner)
 
     def on_ended(self, learner_id: str, incarnation: Incarnation) -> None:
         """Records that a script has ended by itself, so that nobody waits for its restart."""
-        self._places[learner_id] = _Place(incarnation, meeting=MAX_COUNT)
+        self._places[learner_id] = _Place(incarnation, meeting=MAX_COUNT, has_synced=True)
 
     def _add_goals(self, stated: pb.ScriptPlace) -> None:
         recorded = () if self._state.data is None else self._state.data.sources
@@ -129,11 +131,14 @@ class Meetings:
         has_arrived = place.meeting >= meeting
         if learner.live:
             return not (has_arrived and self._has_synced(learner))
-        if has_arrived or learner.state is LearnerState.DRAINED:
+        if (has_arrived and place.has_synced) or learner.state is LearnerState.DRAINED:
             return False
+        silent_s = state.now - learner.last_seen_at
+        if learner.state is LearnerState.JOINED and silent_s < state.settings.heartbeat_timeout_s:
+            return True  # It is about to go live.
         if state.data is not None and state.data.has_leases(learner.learner_id):
             return True  # They expire soon, and then go to the others.
         # Nobody else can do the work of a site with data of its own, so it gets time to restart.
         covered = (self._place_of(peer).sources for peer in state.roster.live())
         is_replaced = bool(place.sources) and place.sources <= frozenset().union(*covered)
-        return not is_replaced and state.now < learner.last_seen_at + state.settings.startup_wait_s
+        return not is_replaced and silent_s < state.settings.startup_wait_s
