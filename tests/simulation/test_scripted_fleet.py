@@ -321,7 +321,8 @@ def test_two_processes_agree_on_every_bit():
         "from tests.support.scripted.fleet import run_fleet\n"
         "from tests.support.scripted.learner import FleetSpec\n"
         "from tests.support.scripted.schedule import rough_schedule\n"
-        "settings = RunSettings.from_recipe(num_learners=3, num_fragments=6, sync_interval=6)\n"
+        "settings = RunSettings.from_recipe(num_learners=3, num_fragments=6, sync_interval=6,\n"
+        "    data_mode='shards', weighting='paper')\n"
         "schedule = rough_schedule(3, 3, 20, fault_rate=0.3)\n"
         "print(run_fleet(FleetSpec(seed=5, settings=settings), schedule).sha256)\n"
     )

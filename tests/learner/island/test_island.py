@@ -339,7 +339,8 @@ def test_a_mistake_on_any_rank_is_raised_on_all(job, which, words):
 
 
 def test_a_loader_whose_workers_would_be_killed_is_refused_on_all(job):
-    assert "GRPC_ENABLE_FORK_SUPPORT=0" in agreed(job.run(cases.fork_workers))[2]
+    with joined(job, "ddp"):
+        assert "GRPC_ENABLE_FORK_SUPPORT=0" in agreed(job.run(cases.fork_workers))[2]
 
 
 @pytest.mark.parametrize(

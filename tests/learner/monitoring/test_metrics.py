@@ -305,7 +305,7 @@ def test_the_trainer_serves_its_metrics_while_it_trains(tmp_path, caplog):
         learner_id=NAME, run_dir=tmp_path, metrics_address="127.0.0.1:0", pace=0.02, device="cpu"
     )
     stop = StopRequest()
-    with served(data_mode="shards", num_learners=1, trainer_json=trainer.to_json()) as running:
+    with served(num_learners=1, trainer_json=trainer.to_json()) as running:
         settings = dataclasses.replace(settings, address=running.address)
         thread = threading.Thread(target=lambda: train(settings, stop))
         thread.start()

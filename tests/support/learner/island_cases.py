@@ -318,9 +318,8 @@ def mistake(which: str) -> list:
 @mock.patch.dict(os.environ)
 def fork_workers() -> list:
     os.environ.pop("GRPC_ENABLE_FORK_SUPPORT", None)
-    island = Island(plain_model(), address="127.0.0.1:1", learner_id="island")
     loader = torch.utils.data.DataLoader([0], num_workers=1, multiprocessing_context="fork")
-    return refusal(lambda: next(island.batches(loader)))
+    return refusal(lambda: next(now.island.batches(loader)))
 
 
 def hooked_and_resumed() -> None:

@@ -5,7 +5,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections import Counter
 from dataclasses import dataclass, field
+from math import inf
 
 import torch
 
@@ -71,6 +73,7 @@ class ScriptedSynchronizer(
     pushes: list[Pushed] = field(default_factory=list)
     push_offsets: list[int] = field(default_factory=list)
     wires: list[str] = field(default_factory=list)
+    _num_leased: Counter[str] = field(default_factory=Counter)
     _seeds: dict[int, torch.Tensor] = field(default_factory=dict)
     _stagers: dict[tuple[int, int], Stager] = field(default_factory=dict)
     _down: dict[str, asyncio.Queue] = field(default_factory=dict)
@@ -308,6 +311,21 @@ class ScriptedSynchronizer(
         await self._check(context, "Leave")
         self.leaves.append(request)
         return synchronizer_pb2.LeaveResponse()
+
+    async def LeaseData(self, request, context):
+        """Leases each source in order, and never takes anything back."""
+        await self._check(context, "LeaseData")
+        response = synchronizer_pb2.LeaseDataResponse(has_met=bool(request.place.meeting))
+        for wish in request.wishes:
+            first = max(self._num_leased[wish.source.name], wish.first)
+            length = 0 if wish.source.name else wish.source.length  # Only it counts in epochs.
+            epoch, start = divmod(first, length) if length else (0, first)
+            count = min(wish.num_samples, (wish.stop or inf) - first, (length or inf) - start)
+            leases = response.granted.add(source=wish.source).leases
+            if count > 0:
+                leases.add(lease_id=first + 1, epoch=epoch, start=start, stop=start + count)
+                self._num_leased[wish.source.name] = first + count
+        return response
 
     async def OfferBuffers(self, request_iterator, context):
         return buffers_pb2.OfferBuffersResponse()
