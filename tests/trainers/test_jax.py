@@ -27,6 +27,7 @@ from learner_client.integrations.jax.trees import Tree
 from learner_client.model.parameters import write_keeping_steps
 from learner_client.model.recipes import evaluate
 from learner_client.sync.carrier import ProcessCarrier
+from tests.support.learner.published_kit import synchronizer
 from tests.support.learner.served_synchronizer import served
 from tests.support.run_settings import run_settings
 from tests.trainers.jax_layouts import lay_out
@@ -373,3 +374,21 @@ def test_several_hosts_are_refused(create, monkeypatch):
     monkeypatch.setattr(jax, "process_count", lambda: 2)
     with pytest.raises(UsageError, match="each host a learner of its own"):
         create(create_params())
+
+
+def test_a_loop_of_epochs_ends_with_the_runs_model_and_a_restart_leaves_it():
+    step = create_step()
+
+    def run():
+        with create_learner(address=fleet.address) as learner:
+            params, opt_state = learner.state
+            for _ in range(3):
+                for _ in learner.batches(list(range(6))):
+                    params, opt_state, _ = step(params, opt_state)
+                    params, opt_state = learner.step(params, opt_state, num_tokens=1)
+            jax.tree.map(np.testing.assert_array_equal, params, learner.params)
+            assert learner.local_step == 18
+        return params
+
+    with synchronizer(num_learners=1, epochs=1) as fleet:
+        jax.tree.map(np.testing.assert_array_equal, run(), run())
