@@ -357,6 +357,11 @@ class Reason(StrEnum):
 
     Remedy: Check its link, its disk and its shards. It returns once it keeps up.
     """
+    LINK_SLOW = "LINK_SLOW"
+    """Waiting for a learner's pushes or updates slows the rounds.
+
+    Remedy: Check its link for packet loss and congestion, or choose smaller codecs.
+    """
     SHARD_SLOW = "SHARD_SLOW"
     """Waiting for one synchronizer shard slows the rounds.
 
@@ -553,6 +558,7 @@ CATALOGUE: Final[dict[Reason, Handling]] = {
     Reason.ENDED_EARLY: _REFUSED,
     Reason.STANDBY_SLOW: _DROPPED,
     Reason.STANDBY_DROPPED: _DROPPED,
+    Reason.LINK_SLOW: _DROPPED,
     Reason.SHARD_SLOW: _DROPPED,
     Reason.SHARD_STALLED: _DROPPED,
     Reason.FLATTENING_SKIPPED: _DROPPED,

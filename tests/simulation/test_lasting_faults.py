@@ -86,6 +86,13 @@ def test_a_standby_replaces_a_leader_that_answers_but_takes_no_push_or_join(faul
     assert (outcome.has_failed_over, outcome.problems) == (True, ()), outcome.end_state
 
 
+@pytest.mark.parametrize("link", ["leader-to-east", "east-to-leader"])
+def test_a_link_that_loses_packets_and_slows_the_rounds_is_no_healthy_state(link):
+    outcome = run_case(Case.parse(f"plain/2/{link}:lossy"))
+    assert "warnings: LINK_SLOW" in outcome.end_state
+    assert not outcome.problems
+
+
 def test_the_oracle_notices_a_missing_handover_and_a_false_status(monkeypatch):
     monkeypatch.setattr(Relief, "is_wanted", lambda *_: False)
     monkeypatch.setattr(verdict, "_stalled", lambda *_: verdict.Verdict("healthy", "", ""))

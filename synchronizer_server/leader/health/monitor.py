@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from statistics import fmean
 from typing import Final
 
 from decoupled_diloco.errors import Reason
@@ -18,6 +19,7 @@ from synchronizer_server.core.health.losses import LossJudge, Spike
 from synchronizer_server.core.health.shares import ShareJudge
 from synchronizer_server.core.health.stalls import StallDetector
 from synchronizer_server.core.roster import Learner, LearnerState
+from synchronizer_server.core.slowness import SlowMeter
 from synchronizer_server.leader.dependencies import Dependencies
 from synchronizer_server.leader.health.mistakes import MistakeMonitor
 from synchronizer_server.leader.health.peers import PeerMonitor
@@ -34,6 +36,9 @@ _OF_A_PROCESS: Final = frozenset(
 
 _WARM_UP_SYNCS: Final = 10
 """While the outer momentum builds up, a healthy run may overshoot."""
+
+_LONG_TRANSFER_S: Final = 1.0
+"""Busy machines alone can make a push take almost this long."""
 
 _OUTAGE_SYNCS: Final = 3
 """A pause in merging is a fault if this many syncs would have fitted into it."""
@@ -59,6 +64,7 @@ class HealthMonitor:
         self._warnings = deps.warnings
         self._mistakes = MistakeMonitor(self._state, self._warnings)
         self._shares = ShareJudge(self._state)
+        self._transfers = SlowMeter(fmean)
         self.peers = PeerMonitor(self._state, self._warnings, handle)
         self._journal = deps.journal
         self._diverged: set[str] = set()
@@ -150,6 +156,7 @@ class HealthMonitor:
         state = self._state
         self.peers.on_published(summary, layout)
         self._mistakes.on_published()
+        self._judge_links(summary)
         if summary.fragment == 0:
             self._warnings.resolve_events(state.committed - _FAULT_SYNCS * state.num_fragments)
         for name, message in self._shares.on_published(summary).items():
@@ -173,6 +180,30 @@ class HealthMonitor:
         elif self._spike is not None and self._losses.is_over(self._spike):
             self._spike = None
             self._warnings.resolve(Reason.LOSS_SPIKE, _FLEET)
+
+    def _judge_links(self, summary: fx.RoundSummary) -> None:
+        """Warns while the rounds fall behind their plan, and mostly wait for a link."""
+        state = self._state
+        senders = (state.roster.find(x.learner_id) for x in summary.contributions)
+        times = ((self._link_delay_s(x), x.learner_id) for x in senders if x is not None)
+        wait_s, name = max(times, default=(0.0, ""))
+        if not self._transfers.add_round(wait_s, round_s=state.pace.round_s(), now=state.now):
+            return
+        if (slowdown := self._transfers.slowdown) is None:
+            self._warnings.resolve(Reason.LINK_SLOW, _FLEET)
+        elif min(wait_s, slowdown.wait_s) >= _LONG_TRANSFER_S:
+            message = (
+                f"the link of {name} is the slowest: {slowdown}. Check it and the hub's link for "
+                "packet loss and congestion, or choose smaller codecs"
+            )
+            self._warnings.keep_open([Reason.LINK_SLOW], {(Reason.LINK_SLOW, _FLEET): message})
+
+    def _link_delay_s(self, learner: Learner) -> float:
+        """Returns the usual time of a learner's push, or the backlog of its updates if longer."""
+        state = self._state
+        applied = max(learner.known_global_steps, default=state.committed)
+        backlog_s = (state.committed - applied - state.settings.overlap) * state.pace.round_s()
+        return max(learner.transfer_s or 0.0, backlog_s - 2 * (learner.step_s or 0.0))
 
     def _training_learner(self, event: ev.StepReported | ev.Heard) -> Learner | None:
         """Returns the sender if it is expected to train now."""

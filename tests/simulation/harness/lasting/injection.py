@@ -103,12 +103,13 @@ def _harm_link(fleet: SimulatedFleet, sender: Process, receiver: Process, harm: 
     link = fleet.network.links[sender.name, receiver.name]
     if harm is Harm.SMALL_PACKETS:
         link.drops_large = True
-    elif harm is Harm.LOSSY:
+        return
+    fragments = fleet.environment.layout.fragments
+    fragment_bytes = sum(x.num_elements for x in fragments) / len(fragments) / 2
+    link.bytes_per_s = fragment_bytes / _SLOW_FRAGMENT_S  # Losses shrink TCP's window too.
+    if harm is Harm.LOSSY:
         link.packet_loss = _PACKET_LOSS
     else:
-        fragments = fleet.environment.layout.fragments
-        fragment_bytes = sum(x.num_elements for x in fragments) / len(fragments) / 2
-        link.bytes_per_s = fragment_bytes / _SLOW_FRAGMENT_S
         link.latency_s = _SLOW_LATENCY_S
 
 

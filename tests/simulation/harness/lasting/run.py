@@ -272,6 +272,9 @@ class _Operator(Process):
             yield "rounds slow down although nothing is slow"
         if pace < _LEAST_PACE and slow & _HOLDING_BACK and _is_healthy(self._statuses[leader]):
             yield "the status is healthy although a standby or a shard slows the rounds down"
+        is_lossy = any(x.harm is Harm.LOSSY for x in case.faults)
+        if pace < _LEAST_PACE and is_lossy and _is_healthy(self._statuses[leader]):
+            yield "the status is healthy although lost packets slow the rounds down"
         for site in SITES:
             if can_call(case, leader, site):
                 yield from self._check_site(site, is_slow=bool(slow & {site, Party.RELAY}))
