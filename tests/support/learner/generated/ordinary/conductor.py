@@ -154,7 +154,7 @@ class Conductor:
             "round": self._num_rounds,
             "global_step": self._version[1],
         }
-        self._num_samples += sum(len(own.pop("samples")) for own in job.requests)
+        self._num_samples += sum(len(x.pop("samples")) * (not x["is_void"]) for x in job.requests)
         self.steps += [own | known | {"rank": rank} for rank, own in enumerate(job.requests)]
         self._advanced_at = time.monotonic()
         version = None if self._recipe.launch == "alone" else self._version

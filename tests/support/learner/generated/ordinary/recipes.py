@@ -17,7 +17,7 @@ from tests.support.learner.generated.rounds import ROUND_STEPS
 NUM_ROUNDS = 36
 """The rounds of an undisturbed run, roughly."""
 SCHEDULE_STEPS = 256
-"""The steps in which the rate falls to `LAST_RATE`. No site takes that many."""
+"""The steps in which the rate falls to `LAST_RATE`. Every schedule has that slope."""
 SOURCE_STRIDE = 10**6
 """A sample's number is its row plus this for each earlier data set."""
 
@@ -96,6 +96,15 @@ class Recipe:
         is_unrepeatable = self.loader == "shuffled stream" and self.seeding != "alike"
         needs_progress = self.length == "script" and self.schedule in ("handed", "by progress")
         return is_unrepeatable or (needs_progress and self.loader in STREAMS)
+
+    @property
+    def schedule_steps(self):
+        """The length of its scheduler, which a loop that steps it fits to its own steps."""
+        if self.schedule != "own" or self.needs_extras:
+            return SCHEDULE_STEPS
+        if self.loop == "step limit":
+            return NUM_ROUNDS * ROUND_STEPS
+        return SCHEDULE_STEPS * 3 // 2
 
     @property
     def step_samples(self):

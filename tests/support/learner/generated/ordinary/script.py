@@ -70,6 +70,7 @@ class Script(abc.ABC):
         self.get_mark = get_mark
         self.batches = []
         self.epoch = 0
+        self._has_stand_in = False
         rank = dist.get_rank() if dist.is_initialized() else 0
         seeds = {"alike": 0, "by site": site.name, "not at all": f"{site.name} {site.seed} {rank}"}
         seed_all(random.Random(seeds[recipe.seeding]).getrandbits(31))
@@ -89,21 +90,26 @@ class Script(abc.ABC):
         self.optimizer = torch.optim.RMSprop(model.parameters(), lr=1.0, alpha=0.5)
         self.scheduler = None
         if self.recipe.schedule in ("own", "by epoch", "handed"):
+            length = self.recipe.schedule_steps
+            last_rate = 1 - (1 - LAST_RATE) * length / SCHEDULE_STEPS
             schedule = torch.optim.lr_scheduler.LinearLR
-            self.scheduler = schedule(self.optimizer, 1.0, LAST_RATE, SCHEDULE_STEPS)
+            self.scheduler = schedule(self.optimizer, 1.0, last_rate, length)
 
     def on_batch(self, batch):
         self.batches.append([int(number) for number in batch[:, 0].tolist()])
+        self._has_stand_in = self.learner._passes.is_step_void
 
     def mark_step(self):
         """Returns the mark of the step that trains the waiting batches."""
         batches, self.batches = self.batches, []
         samples = [sample for batch in batches for sample in batch]
         facts = {"batches": batches, "epoch": self.epoch, "has_state": bool(self.optimizer.state)}
+        facts["is_void"] = self.learner._passes.is_step_void
         return self.get_mark(self.learner, samples, self.optimizer.param_groups[0]["lr"], **facts)
 
     def sum_up(self, weights):
-        return {"model": weights, "unstepped": [n for batch in self.batches for n in batch]}
+        batches = self.batches[:-1] if self._has_stand_in else self.batches
+        return {"model": weights, "unstepped": [n for batch in batches for n in batch]}
 
 
 class OwnLoop(Script):

@@ -44,6 +44,7 @@ class Step(NamedTuple):
         global_step: the newest published round at that time.
         epoch: the counter of the script's own loop.
         has_state: whether its optimizer had any state.
+        is_void: whether its batch was a stand-in for an empty call, which must leave no trace.
         num_fragments: the fragments of the final model that hold it.
     """
 
@@ -58,6 +59,7 @@ class Step(NamedTuple):
     local_step: int = 0
     epoch: int = 0
     has_state: bool = True
+    is_void: bool = False
 
     @property
     def samples(self):
@@ -105,19 +107,23 @@ class _Run:
 
     def __init__(self, recipe, trace):
         self._recipe = recipe
-        self._faults = trace["faults"]
         self._endings = trace["endings"]
         self._model = trace["published"] or self._endings[0]["model"]
         marks = zip(*self._model[:_NUM_FRAGMENTS], strict=True)
         self._holders = [sum(map(bool, weights)) for weights in marks]
-        self._steps = [
+        self._taken = [
             Step(**facts, num_fragments=count)
             for facts, count in zip(trace["steps"], self._holders, strict=False)
+        ]
+        self._steps = [step for step in self._taken if not step.is_void]
+        self._faults = [
+            fault | {"mark": sum(not step.is_void for step in self._taken[: fault["mark"]])}
+            for fault in trace["faults"]
         ]
         self._merged = [step for step in self._steps if step.num_fragments]
         self._num_ranks = {site.name: site.num_ranks for site in recipe.sites}
         self._num_ranks |= {
-            step.site: 1 for step in self._steps if step.site not in self._num_ranks
+            step.site: 1 for step in self._taken if step.site not in self._num_ranks
         }
         self._sync = self._count_sync_samples(self._num_ranks)
         self._most_repeated = sum(
@@ -143,7 +149,9 @@ class _Run:
                 yield f"site {name} ends with other weights than the run"
             elif any(model != self._model for model in models):
                 yield f"site {name} ends with other statistics than the run"
-        if any(self._holders[len(self._steps) :]):
+        if any(step.is_void and step.num_fragments for step in self._taken):
+            yield "the model holds a step on a stand-in"
+        if any(self._holders[len(self._taken) :]):
             yield "the model holds steps that were never taken"
 
     def check_length(self):
@@ -352,8 +360,10 @@ class _Run:
             own = [x for x in self._steps[: mark + 1] if (x.site, x.rank) == (step.site, step.rank)]
             is_added = step.site not in {site.name for site in recipe.sites}
             planned = len(own) - 1 + own[0].position * is_added
-            first = last = planned
-            if recipe.makes_whole_passes and recipe.data == "common":
+            first = last = min(planned, recipe.schedule_steps)
+            # A stream may be endless, so its schedule is taken as one for a limit of steps.
+            is_paced = recipe.data == "common" and recipe.loader not in STREAMS
+            if recipe.makes_whole_passes and is_paced:
                 first, last = (max(planned, x) for x in self._find_fleet_steps(mark))
                 sync = self._sync / (recipe.step_samples * self._num_ranks[step.site])
             return first - num_faults * sync, last + num_faults * sync
@@ -378,7 +388,7 @@ class _Run:
     def _count_share(self, steps):
         """Returns their samples. A script's own batches count as whole ones."""
         batches = [batch for step in steps for batch in step.batches]
-        is_whole = self._recipe.loader in (*WHOLE_BATCHES, *STREAMS)
+        is_whole = self._recipe.loader in WHOLE_BATCHES
         return len(batches) * self._recipe.batch_size if is_whole else sum(map(len, batches))
 
     def check_optimizer_state(self):
