@@ -97,7 +97,7 @@ _MAIN_OPTIONS = (
 def _grouped_options(command: CommandT) -> CommandT:
     """Adds a flag for each setting that has a group."""
     for cls in reversed([*SECTIONS.values()]):
-        names = [setting.name for setting in settings_of(cls) if setting.group]
+        names = [x.name for x in settings_of(cls) if x.group and x.name != "epochs"]  # See below.
         command = click_options(cls, include=names, shown_defaults=describe_defaults())(command)
     return command
 
