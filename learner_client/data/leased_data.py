@@ -232,6 +232,7 @@ class LeasedData:
                         self._waits_since = time.monotonic()
                     if self._num_leases == num_leases:  # None has arrived since `take`.
                         self._lock.wait(_POLL_S)
+            self._check_usable()  # A failure during the wait must not look like the data's end.
             return None
         finally:
             with self._lock:
@@ -353,7 +354,8 @@ class LeasedData:
 
     def goal_of(self, source: DataSource) -> float:
         """Returns the epochs of a drawn source that the script has asked for; 0 for no limit."""
-        return self._sources.queues[source.name].epochs
+        queue = self._sources.queues.get(source.name)  # The run may end before the first draw.
+        return 0.0 if queue is None else queue.epochs
 
     def describe_stream(self, source: DataSource, place: StreamPlace) -> None:
         """Says which positions of an endless source the next leases should have."""

@@ -197,7 +197,7 @@ def test_a_run_without_leases_is_refused_before_the_command_starts(nodes):
     nodes.prepare("missing.py", data_mode="shards")
     node = nodes.start(0)
     assert node.wait() == 64
-    assert "--data-mode leases" in node.output()
+    assert "without --data-mode shards" in node.output()
     assert "missing.py" not in node.output()
     assert not nodes.status().learners
 
