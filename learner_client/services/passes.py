@@ -301,6 +301,8 @@ class Call(Cursor[T]):
                 outcome = None if self.epochs else Outcome.STOPPED
                 if self.epochs and self._passes.fleet.are_all_reading:
                     outcome = self._passes.meet()
+                elif isinstance(self.cursor, DividedCursor):
+                    self._passes.follow_run()  # Only rank 0 may know that the run has ended.
                 is_empty = outcome is Outcome.MET and self.needs_batch
                 if (
                     is_empty
