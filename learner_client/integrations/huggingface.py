@@ -259,7 +259,7 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
             limits = Limits(trainer.state.max_steps, follows_batch=args.max_steps < 0)
             self._leased = LeasedFeed(self.learner, limits, args.gradient_accumulation_steps)
             self.while_joined.callback(self._leased.close)
-            self._leased.read(whole, num_batches, args.data_seed)
+            self._leased.read(whole, num_batches, seed=args.data_seed)
         elif (sampler := find_sampler(loader)) is not None:  # Accelerate may have divided it again.
             inner = getattr(loader, "base_dataloader", loader)
             self.while_joined.enter_context(swap_attributes(inner, batch_sampler=sampler))

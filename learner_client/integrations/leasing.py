@@ -86,21 +86,21 @@ def can_lease(learner: Learner | Island, loader: object, *, may_divide: bool) ->
 class _Stream:
     """A loader that is read from its start, in epochs that a trainer's limits may cut short."""
 
-    def __init__(self, loader: Any, epoch_batches: int) -> None:
+    def __init__(self, loader: Any, max_batches: int | None) -> None:
         self.dataset = getattr(loader, "dataset", None)
         self.generator = getattr(loader, "generator", None)
         self.has_room: Callable[[], bool] = lambda: True
         self._loader = loader
-        self._epoch_batches = epoch_batches
+        self._max_batches = max_batches
 
     def set_epoch(self, epoch: int) -> None:
         set_epoch(self._loader, epoch)
 
     def __len__(self) -> int:
-        return self._epoch_batches
+        return self._max_batches or length_of(self._loader)
 
     def __iter__(self) -> Iterator[Any]:
-        batches = itertools.islice(self._loader, self._epoch_batches or None)
+        batches = itertools.islice(self._loader, self._max_batches)
         return itertools.takewhile(lambda _: self.has_room(), batches)
 
 
@@ -149,17 +149,25 @@ class LeasedFeed:
         self._pace = 0.0
         """The fleet's steps for each of this site's."""
 
-    def read(self, loader: Any, epoch_batches: int, shuffle_seed: int | None = None) -> None:
-        """Takes the loader of the next epochs, of which the trainer reads ``epoch_batches``."""
+    def read(
+        self, loader: Any, epoch_batches: int, *, is_cut: bool = False, seed: int | None = None
+    ) -> None:
+        """Takes the loader of the next epochs.
+
+        Args:
+            loader: any iterable.
+            epoch_batches: the batches that the trainer plans for a rank's epoch, or 0 if unknown.
+            is_cut: whether those are only the loader's first.
+            seed: the ``shuffle_seed`` of ``batches``.
+        """
         self.close()
         self._epoch_batches = epoch_batches
-        self._shuffle_seed = shuffle_seed
+        self._shuffle_seed = seed
         # A trainer that cuts an unshuffled epoch short reads the same first batches each time.
         is_sequential = isinstance(getattr(loader, "sampler", None), SequentialSampler)
-        is_cut = is_sequential and epoch_batches < length_of(loader)
-        self._stream = _Stream(loader, epoch_batches)
+        self._stream = _Stream(loader, epoch_batches if is_cut else None)
         self._loader = iter(self._stream) if isinstance(loader, Iterator) else self._stream
-        if follows_local_step(loader) or (is_map_style(loader) and not is_cut):
+        if follows_local_step(loader) or (is_map_style(loader) and not (is_cut and is_sequential)):
             self._loader = loader
         self._open()
 

@@ -351,7 +351,9 @@ class DilocoCallback(LearnerCallback, Callback):
             self._feed.batches.close()
             self._feed = None
         if self._leased is not None:
-            self._leased.read(loop.loader, loop.read_count().epoch_batches)
+            num_batches = loop.read_count().epoch_batches
+            is_cut = trainer.limit_train_batches != 1 or type(trainer.limit_train_batches) is int
+            self._leased.read(loop.loader, num_batches, is_cut=is_cut and num_batches > 0)
         elif (loader := loop.loader) is not None:
             self._feed = self._open_feed(
                 loader,

@@ -24,6 +24,7 @@ SCRIPT = str(Path(__file__).with_name("divided_script.py"))
         "lightning common 1",
         *for_release("huggingface common 1", "lightning stream 1", "huggingface own 1"),
         *for_release("lightning own 1", "huggingface stream 2", "lightning common 2"),
+        *for_release("huggingface common 2"),
     ],
 )
 def test_two_sites_share_the_scripts_passes_and_end_with_one_model(case, tmp_path):
