@@ -218,6 +218,7 @@ class LeasedLoop(TrainerLoop):
             begin = trainer.callback_handler.on_epoch_begin
             trainer.control = begin(trainer.args, trainer.state, trainer.control)
         trainer.control.should_training_stop = True
+        trainer.state.max_steps = self._plan.limit
 
     def fetch(self, get_batch_samples: Callable[..., Any], iterator: Any, *args: Any) -> Any:
         """See `TrainerLoop`. A short step is followed by the rest of its batches."""
@@ -244,7 +245,6 @@ class LeasedLoop(TrainerLoop):
         """Gives the Trainer the fleet's epoch, and ends that if it is over."""
         leased = self._leased
         state = self._trainer.state
-        state.max_steps = self._plan.limit
         epoch: float = leased.epoch
         num_batches: float = leased.num_batches
         if leased.sets_length and self._plan.epoch_steps:

@@ -86,6 +86,9 @@ def can_lease(learner: Learner | Island, loader: object, *, may_divide: bool) ->
 class _Stream:
     """A loader that is read from its start, in epochs that a trainer's limits may cut short."""
 
+    # A walker that begins an epoch again restores the ``__dict__``, and would lose `has_room`.
+    __slots__ = ("_loader", "_max_batches", "dataset", "generator", "has_room")
+
     def __init__(self, loader: Any, max_batches: int | None) -> None:
         self.dataset = getattr(loader, "dataset", None)
         self.generator = getattr(loader, "generator", None)

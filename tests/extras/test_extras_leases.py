@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import pytest
 import torch
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, IterableDataset
 from torchdata.stateful_dataloader import StatefulDataLoader
 
 from benchmarks.harness.polling import wait_for
@@ -102,12 +102,12 @@ def test_a_second_trainer_makes_passes_of_its_own_and_a_latecomer_none(case, ser
     assert script("a") == script("b") == [[], []]
 
 
-def train(run, folder, after_step=lambda _: None, **arguments):
+def train(run, folder, after_step=lambda _: None, rows=ROWS, **arguments):
     """Returns the samples that a Hugging Face Trainer has trained."""
     seen = []
     with huggingface.DilocoCallback(address=run.address, learner_id="a") as diloco:
         trainer = hf_trainer(folder, diloco, lambda _: after_step(diloco.learner), **arguments)
-        trainer.train_dataset = ROWS
+        trainer.train_dataset = rows
         trainer.model.register_forward_pre_hook(
             lambda _, __, given: seen.extend(given["input_ids"][:, 0].tolist()), with_kwargs=True
         )
@@ -128,6 +128,16 @@ def test_a_higher_limit_goes_on_with_the_untrained_samples(arguments, serve, tmp
     first = train(run, tmp_path, max_steps=3, **arguments)
     assert len(first) == 3 * 6
     assert sorted(first + train(run, tmp_path, max_steps=8, **arguments)) == list(range(48))
+
+
+def test_max_steps_ends_an_endless_stream_and_a_higher_limit_continues_it(serve, tmp_path):
+    class Endless(IterableDataset):
+        def __iter__(self):
+            return itertools.cycle(ROWS)
+
+    run = serve(**ALONE)
+    assert train(run, tmp_path, rows=Endless(), max_steps=1) == list(range(6))
+    assert train(run, tmp_path, rows=Endless(), max_steps=5) == list(range(6, 30))
 
 
 def test_a_trainer_whose_leases_end_saves_and_stops(serve, tmp_path):

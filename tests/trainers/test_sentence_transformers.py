@@ -73,9 +73,19 @@ def test_leased_pairs_fill_a_budget_of_tokens(tmp_path):
     assert len(samples) - len(set(samples)) <= 48 * BATCH, "only unmerged samples are leased again"
 
 
-def test_several_data_sets_are_split_and_the_final_folder_is_named(tmp_path):
+def test_the_fleet_takes_the_scripts_steps_over_several_data_sets(tmp_path):
     fleet = Launched(tmp_path, HF_HUB_OFFLINE="1")
-    output = train_through_a_kill(fleet, "", 250, "several")
+    train_through_a_kill(fleet, "", 250, "several")
+    assert fleet.warnings() == set()
+    samples = read_samples(tmp_path, 0) + read_samples(tmp_path, 1)
+    assert len(set(samples)) == 250 * BATCH
+    assert len(samples) <= (250 + 24) * BATCH, "only unmerged samples are leased again"
+    assert not list(tmp_path.rglob("NOT_FINAL*"))
+
+
+def test_with_shards_several_data_sets_are_split_and_the_final_folder_is_named(tmp_path):
+    fleet = Launched(tmp_path, HF_HUB_OFFLINE="1")
+    output = train_through_a_kill(fleet, "--data-mode shards", 250, "several")
     assert fleet.warnings() == set()
     assert "): final, output/learner-1" in output
     first = read_samples(tmp_path, 0)
