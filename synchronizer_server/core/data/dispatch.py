@@ -49,6 +49,8 @@ class DataDispatcher:
     _full: dict[str, Incarnation] = field(default_factory=dict)
     """The learners that have reached `MAX_OPEN_LEASES`, until `expired` returns them."""
     _reconnects_until: float = 0.0
+    _excused: set[str] = field(default_factory=set)
+    """The absent learners that keep their leases, because all fell silent together."""
 
     def take(self, event: DataRequested | DataReturned | DataFailed, now: float) -> None:
         """Handles a learner's request for leases, its return of leases, or a failure on samples."""
@@ -161,7 +163,13 @@ class DataDispatcher:
         assert self.state.data is not None, "only leased data expires"
         if now >= self.state.claims_until:
             self.state.data.returning.over()
-        found = [(away, "silent") for away in self._away() if now >= self._expiry_of(away, now)]
+        absent = list(self._away())
+        before = self._excused
+        self._excused = {x.learner_id for x in absent if self._expiry_of(x, now) == math.inf}
+        if before.intersection(x.learner_id for x in absent) - self._excused:
+            # Any message ends the silence, even a request that overtakes its sender's new stream.
+            self._reconnects_until = now + self.state.settings.heartbeat_timeout_s
+        found = [(away, "silent") for away in absent if now >= self._expiry_of(away, now)]
         for learner_id, incarnation in self._full.items():
             if (learner := self.state.roster.current(learner_id, incarnation)) is not None:
                 found.append((learner, "too much unmerged data"))

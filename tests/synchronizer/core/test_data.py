@@ -269,7 +269,8 @@ def test_learner_at_the_lease_limit_loses_its_leases_and_continues(monkeypatch):
 
 
 @pytest.mark.parametrize(("b_returns_after_s", "holders"), [(4.0, ["a", "b"]), (6.0, ["a"])])
-def test_no_lease_expires_while_the_leader_hears_no_learner(b_returns_after_s, holders):
+@pytest.mark.parametrize("first_sign", [Script.open, lambda s, a: lease(s, a, "2")])
+def test_no_lease_expires_while_the_leader_hears_no_learner(b_returns_after_s, holders, first_sign):
     s = leased()
     s.up("a", "b")
     s.seed("b")
@@ -278,6 +279,8 @@ def test_no_lease_expires_while_the_leader_hears_no_learner(b_returns_after_s, h
     lease(s, "b")
     s.advance(600.0)
     assert s.core.state.data.holders() == ["a", "b"]
+    first_sign(s, "a")
+    s.advance(0.1)
     s.open("a")
     for _ in range(2):
         s.advance(b_returns_after_s / 2)
