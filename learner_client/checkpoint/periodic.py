@@ -38,7 +38,8 @@ class PeriodicWriter:
         path: the file.
         capture: copies the state. Its arguments are ``path`` and `checkpoint_id`.
         every_s: seconds between two checkpoints.
-        warn: receives the cause when checkpoints start to fail. Any thread may call it.
+        warn: receives the cause when checkpoints start to fail, and an empty text once they are
+            written again. Any thread may call it.
         stop_timeout_s: seconds that the last checkpoint may take after SIGTERM.
         clock: monotonic seconds.
 
@@ -118,6 +119,7 @@ class PeriodicWriter:
         else:
             if self._failure is not None:
                 _LOG.info("checkpoints are written again")
+                self._warn("")
             self._failure = None
             self._check_duration(self._clock() - self._began_at)
 

@@ -133,8 +133,9 @@ class SharedConnection:
         self._notify(change)
 
     def warn(self, reason: Reason, message: str) -> None:
-        """Logs a warning, and queues it for the run's status and report."""
-        _LOG.warning("%s: %s: %s", self._learner_id, reason, message)
+        """Logs a warning, and queues it for the run's status. An empty message withdraws it."""
+        if message:
+            _LOG.warning("%s: %s: %s", self._learner_id, reason, message)
         self.warnings.add(reason, message)
 
     def on_joined(self, *, is_seeding: bool) -> None:

@@ -91,6 +91,7 @@ def test_a_disk_failure_is_reported_once_and_training_continues(loop, caplog):
     loop.path.parent.unlink()
     loop.step_at(40)
     assert "checkpoints are written again" in caplog.text
+    assert loop.warnings == [warning, ""]
     assert loop.saved_at() == 40
 
 
