@@ -27,7 +27,7 @@ from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
 import numpy as np
 import torch
-from torch.utils.data import DataLoader, IterableDataset
+from torch.utils.data import BatchSampler, DataLoader, IterableDataset
 
 from decoupled_diloco.values.data_sources import BY_CONTENTS, ENDLESS, MAX_SOURCES, DataSource
 from learner_client.data import probing
@@ -316,9 +316,16 @@ class Divider:
         """Returns a division that continues a recorded source; None if the loader has other items.
 
         A script may have told its sampler to leave out the trained samples in its next pass. The
-        leases know better which these are, and the pass after that one shows the source.
+        leases know better which these are, and the pass after that one shows the source. So does
+        the whole of a range that begins after them.
         """
-        items, _ = _find_items(loader)
+        items, batch_size = _find_items(loader)
+        if isinstance(items, range) and batch_size:
+            whole = range(items.start % items.step, items.stop, items.step)
+            batches = BatchSampler(whole, batch_size, loader.batch_sampler.drop_last)
+            opened = self._divide_items(loader)
+            if not (isinstance(opened, Division) and opened.source.name in names):
+                loader = probing.with_sampler(loader, batches)
         saved = inspection.SavedAttributes([items])
         for _ in range(2):
             opened = self._divide_items(loader)

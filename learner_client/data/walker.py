@@ -222,7 +222,7 @@ def _count_bytes(item: object) -> int:
     return sys.getsizeof(item) if is_simple else _OBJECT_BYTES
 
 
-def _copy(item: object) -> object:
+def _copy(item: Any) -> object:  # noqa: ANN401 - any batch
     """A stream may reuse its buffer, a script may edit a batch, and a worker's holds a file."""
     if isinstance(item, torch.Tensor):
         return item.clone()

@@ -104,6 +104,16 @@ async def test_a_sampler_with_another_seed_and_its_own_position_continues_the_pa
 
 
 @pytest.mark.asyncio
+async def test_a_range_that_begins_at_the_scripts_step_continues_the_pass(run):
+    def script(learner, loop):
+        own_step = min(learner.local_step, 2)  # Its own checkpoint is older than the last step.
+        loader = DataLoader(ROWS, 4, sampler=range(4 * own_step, len(ROWS)))
+        loop.train(learner.batches(loader), None if learner.local_step else 5)
+
+    assert count(await run(script) + await run(script)) == count([ROWS.tolist()])
+
+
+@pytest.mark.asyncio
 async def test_a_script_may_change_its_batch_size_within_a_pass(run):
     def script(learner, loop):
         loader = DataLoader(ROWS, 4)

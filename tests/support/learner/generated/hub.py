@@ -11,7 +11,7 @@ import multiprocessing
 
 from benchmarks.harness.polling import until
 from diloco_fleet.local.plan import free_ports
-from synchronizer_server.core.events import SnapshotWanted, Tick
+from synchronizer_server.core.events import LearnerRested, SnapshotWanted, Tick
 from synchronizer_server.core.pacing import Pace
 from synchronizer_server.core.recovery import Phase
 from synchronizer_server.core.rounds import RoundState
@@ -142,6 +142,7 @@ class _Runs:
 
     async def start(self, folder, settings, holds_grace):
         Pace.grace_s = (lambda _self: _NEVER_S) if holds_grace else _GRACE_S
+        self._holds_grace = holds_grace
         self._run = run_settings(**_RUN | settings)
         self._settings = ServerSettings(
             address=f"127.0.0.1:{free_ports(0)[0]}",
@@ -165,6 +166,13 @@ class _Runs:
 
         def handle_and_notify(*arguments):
             self._has_changed.set()
+            # No step comes to ask for the rounds of a last sync.
+            if (
+                isinstance(arguments[0], LearnerRested)
+                and arguments[0].owed
+                and not self._holds_grace
+            ):
+                self._engine.core.state.opens_at = 0.0
             return handle(*arguments)
 
         self._engine.core.handle = handle_and_notify
