@@ -120,7 +120,7 @@ class ShardedStream(IterableDataset[Any]):
                 return
             # A persistent worker's copy of the learner is old, but the meter's memory is shared.
             num_trained = max(num_trained, latest_count) // num_readers
-        read = functools.partial(self._read_files, place)
+        read: Callable[..., Iterable[Any]] = functools.partial(self._read_files, place)
         if not deals_files:
             read = functools.partial(self._read_rows, files, place, num_sets)
         for sample in itertools.islice(_repeat(read, loaded), 0 if loaded else num_trained, None):
