@@ -760,7 +760,7 @@ class LearnerCallback:
         # part after `late_steps`.
         is_by_count = self._ends_at_limit and self._follows_count
         if self._leased is not None and self._sets_length:
-            self.fleet_steps = self._leased.position
+            self.fleet_steps = max(self._leased.position, self._leased.resumed_at)
         elif count and is_by_count and (num_left := count.limit - count.late_steps) > 0:
             self.fleet_steps = count.late_steps + count.step * num_left / count.limit
         for schedule, period in self._schedules:

@@ -119,6 +119,7 @@ class LeasedFeed:
         epoch: the trainer's epoch, from 0. It rises as soon as one is over.
         num_batches: the batches that this site has taken in it.
         position: see the module.
+        resumed_at: the position before a restart. Unmerged steps are trained again at its rate.
         is_epoch_over: whether `begin_epoch` must precede the next batch.
         is_complete: whether the fleet has trained all that the trainer asks for.
         is_stopped: whether the data has ended because the run has, or the learner is draining.
@@ -132,6 +133,7 @@ class LeasedFeed:
         self.epoch = 0
         self.num_batches = 0
         self.position = 0.0
+        self.resumed_at = 0.0
         self.is_epoch_over = True
         self.is_complete = False
         self.is_stopped = False
@@ -237,7 +239,9 @@ class LeasedFeed:
             self._marks = _read_marks(totals, "before")
             self._first_step = totals["first_step"]
             self._step_items = totals["step_items"]
+            self.resumed_at = totals["position"]
             if self._limits.follows_batch and self._step_items != self._own_step_items:
+                self.resumed_at *= self._step_items / self._own_step_items
                 self._step_items = 0
                 self._first_step = self.epoch * count.epoch_steps
             self._skip((totals["position"] - totals["first_step"]) * is_new)
@@ -296,7 +300,7 @@ class LeasedFeed:
             f"reads {self._name}": 1,
             "first_step": self._first_step,
             "step_items": self._step_items,
-            "position": int(self.position),
+            "position": int(max(self.position, self.resumed_at)),
         }
 
     # -- epochs ----------------------------------------------------------------------------

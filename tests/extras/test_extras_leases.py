@@ -78,7 +78,7 @@ def test_kills_skip_nothing_and_repeat_at_most_a_sync(recipe, serve, tmp_path, c
     missing = count_samples(plain) - count_samples(rows)
     assert len(count_samples(rows)) == 36 if recipe.data == "limited" else not missing
     assert len({x[0] for x in rows}) <= 15 + 3 * ALONE["sync_interval"]
-    assert all(rate > 0 for _, _, rate, _ in lives[-1]), "only a warm-up may begin again"
+    assert all(rate > 0 for _, _, rate, _ in rows[2:]), "the warm-up does not begin again"
     assert rows[-1][2] <= plain[-1 - 2 * ALONE["sync_interval"]][2]
     assert "TRAINER_LENGTH" not in caplog.text
 
