@@ -269,19 +269,17 @@ class Session:
 
     def rest(self, *, is_last: bool) -> Outcome:
         """Waits at the script's next meeting, or at its last, while its steps are merged."""
+        worker = self._running()
 
-        def serve_peers() -> None:
+        def cross() -> None:
+            is_captured = self._boundary.cross_at_rest(self.states.capture_for_snapshot)
+            if is_captured and isinstance(worker, Worker):
+                worker.on_checkpoint_captured()
             self._wake()
             self.states.serve_peer()
 
-        return rest(
-            self.exchange,
-            self.data,
-            self._boundary,
-            is_last=is_last,
-            serve_peers=serve_peers,
-            offline_s=self._join_timeout_s,
-        )
+        offline_s = self._join_timeout_s
+        return rest(self.exchange, self.data, cross, is_last=is_last, offline_s=offline_s)
 
     def adopt_published(self, timeout_s: float | None) -> None:
         """Writes the published copies and buffers into the model."""

@@ -79,8 +79,7 @@ def can_lease(learner: Learner | Island, loader: object, *, may_divide: bool) ->
     if any(hasattr(type(part), "read_by") for part in parts):  # It is a FleetBatchSampler.
         return True
     is_seeded = learner._passes.is_seeded and not is_map_style(loader)
-    resumes = learner._position.joined.resumes
-    return may_divide and resumes and not (is_seeded or follows_local_step(loader))
+    return may_divide and not (is_seeded or follows_local_step(loader))
 
 
 class _Stream:

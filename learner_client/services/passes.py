@@ -136,7 +136,7 @@ class Passes:
         session = self.script.session
         if session is not None and not session.data.may_wait:
             return True  # Under ``async with``, waiting for a lease would block its arrival.
-        if inspection.follows_local_step(loader) or not self.script.position.joined.resumes:
+        if inspection.follows_local_step(loader):
             return True
         is_stream = not is_map_style(loader)
         return is_stream and (inspection.has_state(loader) or self.is_seeded)

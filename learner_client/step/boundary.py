@@ -147,26 +147,37 @@ class Boundary:
             Whether a checkpoint was captured and needs writing.
         """
         updates = self._exchange.count_step(num_tokens)
-        # Read this after taking the updates: a snapshot is announced before any update beyond it.
-        name = self._snapshots.due
-        is_captured = False
-        if name is not None and capture is not None:
-            is_beyond = self._snapshots.is_beyond
-            beyond = [update for update in updates if is_beyond(update.version)]
-            self._write_or_void([u for u in updates if not is_beyond(u.version)], progress)
-            if self._snapshots.are_confirmed(self._exchange.core.versions):
-                is_captured = self._record(SnapshotCut(name=name, num_tokens=num_tokens), capture)
-            self.write(beyond)
-        else:
-            self._write_or_void(updates, progress)
+        is_captured = self._write_around_cut(updates, num_tokens, progress, capture)
         self.copy_due()
         return is_captured
 
-    def cross_at_rest(self) -> tuple[int, ...]:
-        """Writes updates and copies fragments without a step. Returns those yet to be pushed."""
-        self._write_or_void(self._exchange.take_updates(), LeaseProgress())
+    def cross_at_rest(self, capture: Callable[[], TrainingState] | None) -> bool:
+        """Like `cross`, but without a step. It copies the fragments that are yet to be pushed."""
+        updates = self._exchange.take_updates()
+        is_captured = self._write_around_cut(updates, 0, LeaseProgress(), capture)
         self._copy(self._exchange.prepare_last_captures())
-        return self._exchange.list_owed()
+        return is_captured
+
+    def _write_around_cut(
+        self,
+        updates: list[Update],
+        num_tokens: int,
+        progress: LeaseProgress,
+        capture: Callable[[], TrainingState] | None,
+    ) -> bool:
+        # Read this after taking the updates: a snapshot is announced before any update beyond it.
+        name = self._snapshots.due
+        if name is None or capture is None:
+            self._write_or_void(updates, progress)
+            return False
+        is_beyond = self._snapshots.is_beyond
+        beyond = [update for update in updates if is_beyond(update.version)]
+        self._write_or_void([u for u in updates if not is_beyond(u.version)], progress)
+        is_captured = False
+        if self._snapshots.are_confirmed(self._exchange.core.versions):
+            is_captured = self._record(SnapshotCut(name=name, num_tokens=num_tokens), capture)
+        self.write(beyond)
+        return is_captured
 
     def _write_or_void(self, updates: list[Update], progress: LeaseProgress) -> None:
         """Writes updates, then discards the local progress if it must not be merged."""

@@ -20,7 +20,6 @@ from learner_client.data.leased_data import LeasedData
 from learner_client.data.leases.place import LAST_MEETING, Rest
 from learner_client.state.exchange import Exchange
 from learner_client.state.view import view_of
-from learner_client.step.boundary import Boundary
 
 _LOG: Final = logging.getLogger("learner_client")
 
@@ -38,10 +37,9 @@ class Outcome(StrEnum):
 def rest(
     exchange: Exchange,
     data: LeasedData,
-    boundary: Boundary,
+    cross: Callable[[], None],
     *,
     is_last: bool,
-    serve_peers: Callable[[], None],
     offline_s: float | None,
 ) -> Outcome:
     """Waits at the script's next meeting.
@@ -49,9 +47,8 @@ def rest(
     Args:
         exchange: shared with the background thread.
         data: carries the learner's place to the leader.
-        boundary: writes and copies the fragments.
+        cross: does the work of a boundary, and serves a snapshot or a peer that restarts.
         is_last: whether the script has ended.
-        serve_peers: sends queued reports, and copies the state for a peer that restarts.
         offline_s: how long the leader may be unreachable once the script has ended; None for ever.
 
     Raises:
@@ -77,9 +74,8 @@ def rest(
             if view.incarnation != incarnation:  # The last report may have gone to a lost leader.
                 incarnation = view.incarnation
                 exchange.repeat_report()
-            owed = boundary.cross_at_rest()
-            serve_peers()
-            data.ask(Rest(meeting, view.local_step, owed))
+            cross()
+            data.ask(Rest(meeting, view.local_step, exchange.list_owed()))
             if reminder.is_due():
                 _LOG.info("this site has trained its part, and waits for the others")
             exchange.wait_for_updates(_ASK_EVERY_S)

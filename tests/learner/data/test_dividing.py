@@ -42,10 +42,11 @@ def make_model():
 class Site:
     """A process of a script. `seen` has the samples of its steps."""
 
-    def __init__(self, fleet, name):
+    def __init__(self, fleet, name, **options):
         self.model, self.seen = make_model(), []
         self._optimizer = torch.optim.SGD(self.model.parameters(), lr=1.0)
         self._options = {"address": fleet.address, "learner_id": name, "tokens_per_step": 1}
+        self._options |= options
 
     def run(self, make_loader, *, epochs=None, num_steps=None, on_join=lambda: None):
         with Learner(self.model, self._optimizer, **self._options) as learner:
@@ -147,3 +148,10 @@ def test_a_restart_continues_the_data_even_if_it_has_grown(length):
         second = Site(fleet, "a").run(lambda _: shuffled(rows(0, length)))
         assert merged(fleet) == set(range(length))
     assert len(first.seen + second.seen) - length <= 16 * BATCH_SIZE
+
+
+def test_a_loader_is_divided_whatever_automatic_says():
+    with run_of_passes(1) as fleet:
+        first = Site(fleet, "a", automatic="none").run(SHARED["shuffled"], epochs=0.5)
+        second = Site(fleet, "b", automatic="none").run(SHARED["shuffled"])
+    assert sorted(first.seen + second.seen) == list(range(LENGTH))

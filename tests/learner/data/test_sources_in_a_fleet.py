@@ -17,6 +17,7 @@ from learner_client.integrations.loading import FleetBatchSampler, Source
 from synchronizer_server.leader.data_leases import sources_for_learners
 from synchronizer_server.leader.status import status_message
 from synchronizer_server.node.branch import branch_stores
+from synchronizer_server.node.restore import complete_snapshots
 from tests.support.learner.launched_script import Script
 from tests.support.learner.learner_kit import descend
 from tests.support.learner.reading_site import LEASES, LENGTH, Site, hub_in, restore
@@ -285,3 +286,22 @@ async def test_the_status_lists_the_sources_of_fixed_shards(tmp_path):
         descend(site.model, site.optimizer)
         await until(lambda: status_message(hub.engine, {}).data.sources)
         assert data_lines(status_message(hub.engine, {}))[0] == "sources: web 100.0% (0.25 epochs)"
+
+
+@pytest.mark.integration
+async def test_a_site_that_waits_at_a_meeting_takes_part_in_a_snapshot(tmp_path):
+    def make_one_pass(site):
+        with site.learner:
+            for _ in site.learner.batches(range(3), epochs=1):
+                descend(site.model, site.optimizer)
+
+    async with hub_in(tmp_path, LEASES) as hub:
+        async with Site(hub, tmp_path, "b") as slow:
+            slow._batches = repeat(torch.zeros(2, dtype=torch.int64))
+            fast = asyncio.create_task(asyncio.to_thread(make_one_pass, Site(hub, tmp_path)))
+            roster = hub.engine.core.state.roster
+            await slow.train_until(lambda: getattr(roster.find("a"), "rest", None))
+            await slow.snapshot()
+        await fast
+    [manifest] = complete_snapshots(tmp_path / "snapshots")
+    assert sorted(manifest.participants) == ["a", "b"]
