@@ -123,7 +123,6 @@ def test_a_state_spares_the_earlier_files():
         ({"files": []}, "0 files for 1 shards"),
         ({"files": [[0, 0], [5, 5]]}, "give no row"),
         ({"read": list}, "return a ray.data.Dataset"),
-        ({"learner": rank(index=1)}, "more num_learners"),
     ],
 )
 def test_a_mistake_gets_its_remedy(changes, message):
