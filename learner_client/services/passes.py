@@ -201,8 +201,9 @@ class Passes:
         if session is None:
             return
         session.data.num_ahead = num_ahead
-        if session.data.goals.epochs and session.exchange.core.global_step != self._asked_at:
-            self._asked_at = session.exchange.core.global_step
+        global_step = session.exchange.core.due.global_step  # Its update may still be pending.
+        if session.data.goals.epochs and global_step != self._asked_at:
+            self._asked_at = global_step
             session.data.ask()  # The answer has the fleet's progress.
 
     def has_leased_data(self) -> bool:
