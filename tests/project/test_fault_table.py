@@ -18,6 +18,9 @@ OUTCOMES = {
 }
 """How the output and the table begin each outcome."""
 
+ALIKE = {"small_packets": "cut", "lossy": "slow", "crashing": "frozen"}
+"""The harms that the table lists together with others."""
+
 LEADER_EAST = "(leader-(to|and)-east|east-to-leader):cut"
 ROWS = {
     "Without a standby, the synchronizer or a shard is slow": (
@@ -46,6 +49,8 @@ def recorded() -> dict[str, str]:
 
 def row_of(name: str) -> str:
     hub, quorum, fault = name.split("/")
+    where, _, harm = fault.partition(":")
+    fault = f"{where}:{ALIKE.get(harm, harm)}"
     # The word "relay" in a hub's name says nothing about the fault.
     name = f"{'alone' if hub.startswith('alone') else ''}/{quorum}/{fault}"
     return next(row for row, pattern in ROWS.items() if re.search(pattern, name))
