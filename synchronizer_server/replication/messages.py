@@ -29,6 +29,7 @@ from decoupled_diloco.storage.fragment_files import LogEntry
 from decoupled_diloco.v1 import replication_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
 from decoupled_diloco.values.canonical import canonical_json
+from synchronizer_server.compat.stores import FORMER_VALUES
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.core.strict_json import strict_json
 from synchronizer_server.store.base import RunDescription
@@ -205,7 +206,7 @@ def check_settings(text: str, settings: RunSettings, leader: ProtocolRange) -> N
     """Compares the leader's settings with ours.
 
     A setting that only a newer leader knows is ignored. One that the leader leaves out counts as
-    its default, because any other value would change the run at a failover.
+    its default, or its former one, because any other value would change the run at a failover.
 
     Args:
         text: the leader's settings, a JSON object.
@@ -216,7 +217,8 @@ def check_settings(text: str, settings: RunSettings, leader: ProtocolRange) -> N
         DilocoError: MALFORMED; UsageError CONFIG_CONFLICT, naming the settings that differ.
     """
     mine = _as_text(settings)
-    theirs = _as_text(RunSettings()) | _json_object(text, "settings of the run")
+    theirs = _as_text(RunSettings()) | dict(FORMER_VALUES)
+    theirs |= _json_object(text, "settings of the run")
     if leader.newest > PROTOCOL_VERSION:
         theirs = {name: theirs[name] for name in mine}
     if settings.strategy == AUTO:
