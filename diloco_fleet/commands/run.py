@@ -232,7 +232,7 @@ def command(
         write_run(files, resolved)
         if plan.redis is not None:
             write_standby(files, plan.redis)
-    return _run(files, resolved, plan)
+    return _run(files, resolved, plan, is_branch=source is not None)
 
 
 def _source_of_new_run(given: Resolved) -> tuple[Resolved, Path | Url | None]:
@@ -323,7 +323,7 @@ def _keep_command(files: RunFiles, flags: dict[str, object]) -> None:
         )
 
 
-def _run(files: RunFiles, resolved: Resolved, plan: Plan) -> int:
+def _run(files: RunFiles, resolved: Resolved, plan: Plan, *, is_branch: bool) -> int:
     """Supervises the fleet and writes the report; returns the exit code."""
     screen = open_screen(Console(), click.echo)
     journal = FleetJournal(files.metrics_of(FLEET), screen.show)
@@ -341,6 +341,12 @@ def _run(files: RunFiles, resolved: Resolved, plan: Plan) -> int:
     if outcome.error is not None:
         raise outcome.error
     if outcome.exit_code == EXIT_OK and resolved.command and newest is None:
+        if is_branch:
+            raise DilocoError(
+                Reason.COMMAND_FAILED,
+                "the branch has trained nothing; if its parent has already made the passes over "
+                "this data, raise --epochs or the script's epochs, or give a budget",
+            )
         raise DilocoError(
             Reason.COMMAND_FAILED,
             "every learner ended before the first round was merged, so the fleet's model is "

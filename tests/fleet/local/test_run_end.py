@@ -118,7 +118,7 @@ def test_resume_of_a_complete_run_starts_nothing_and_makes_a_missing_report(
     somewhere: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     files = complete_run(somewhere / "runs" / "amber")
-    monkeypatch.setattr(run_module, "_run", lambda *_: pytest.fail("a fleet was started"))
+    monkeypatch.setattr(run_module, "_run", lambda *_, **__: pytest.fail("a fleet was started"))
     made: list[Path] = []
     monkeypatch.setattr(run_module, "finish", lambda files, *_: made.append(files.root))
     for _ in range(2):

@@ -40,7 +40,7 @@ def somewhere(tmp_path, monkeypatch):
 def plans(monkeypatch):
     """The plans of `diloco run`, which then starts nothing."""
     made = []
-    monkeypatch.setattr(run_module, "_run", lambda files, resolved, plan: made.append(plan))
+    monkeypatch.setattr(run_module, "_run", lambda files, resolved, plan, **_: made.append(plan))
     return made
 
 
