@@ -188,10 +188,14 @@ class Passes:
             if isinstance(cursor := call.cursor, DividedCursor):
                 call.undo_skip()
                 position.batches_per_step = max(position.batches_per_step, call.num_given)
-                size = (call.num_given - call.num_ahead) * sum(cursor.division.sizes)
+                batch_size = sum(cursor.division.sizes)
+                size = (call.num_given - call.num_ahead) * batch_size
                 # A call's first step may have only completed the last one of the call before.
-                if size > 0 and (call.samples_per_step or not self.samples_per_step):
+                if size > 0 and call.samples_per_step:
                     self.samples_per_step = max(call.samples_per_step, size)
+                elif size > 0 and not self.samples_per_step:
+                    recorded = position.loaded_record.batches_per_step * batch_size
+                    self.samples_per_step = max(size, recorded)
                 call.samples_per_step = max(call.samples_per_step, size)
             if isinstance(cursor, Reader):
                 cursor.num_ahead = call.num_ahead

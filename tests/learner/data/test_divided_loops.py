@@ -149,6 +149,20 @@ async def test_a_step_that_spans_two_passes_does_not_double_a_schedulers_pace(ru
 
 
 @pytest.mark.asyncio
+async def test_nor_does_a_restarted_scripts_step_that_begins_with_a_stand_in(run):
+    def script(learner, loop):
+        scheduler = torch.optim.lr_scheduler.LinearLR(loop.optimizer, total_iters=100)
+        batches = (x for _ in range(2) for x in learner.batches(DataLoader(ROWS, 4)))
+        for _ in range(3 if learner.local_step else 8):
+            loop.train(batches, 1, accumulates=2)
+            scheduler.step()
+        assert scheduler.last_epoch == learner.local_step
+
+    await run(script)
+    await run(script)
+
+
+@pytest.mark.asyncio
 async def test_an_evaluation_that_only_sets_the_models_mode_gets_all_its_batches(run):
     def script(learner, loop):
         batches = learner.batches(DataLoader(ROWS, 8))
