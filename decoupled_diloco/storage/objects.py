@@ -5,15 +5,18 @@ Every function blocks on the network, and raises a `DilocoError` that gives the 
 - `UsageError` with CONFIG_INVALID: an unknown scheme, or a missing package, bucket or credentials.
 - `UsageError` with PERMISSION_DENIED: the server refuses the credentials or the operation.
 - UNAVAILABLE: the server cannot be reached.
-- STORAGE_FAILED: anything else, such as a missing object.
+- STORAGE_FAILED: anything else, such as a missing object, or an upload that the server changed.
 """
 
 from __future__ import annotations
 
 import asyncio
+import base64
 import contextlib
+import hashlib
 import io
 import logging
+import os
 import secrets
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import FIRST_COMPLETED, Future, wait
@@ -39,6 +42,14 @@ _FIRST_BACKOFF_S: Final = 0.2
 _NO_CREDENTIALS: Final = {"NoCredentialsError", "PartialCredentialsError", "ProfileNotFound"}
 _UNREACHABLE: Final = {"ConnectionError", "TimeoutError", "HTTPClientError", "ClientError"}
 """Names of error classes in Python, botocore and aiohttp. Those libraries need not be installed."""
+_CREDENTIAL_FILES: Final = {
+    "AWS_SHARED_CREDENTIALS_FILE": "~/.aws/credentials",
+    "AWS_CONFIG_FILE": "~/.aws/config",
+    "GOOGLE_APPLICATION_CREDENTIALS": "~/.config/gcloud/application_default_credentials.json",
+}
+"""The files that a client reads only once, by the variable that moves each."""
+_credentials_read: Final[dict[str, list[bytes]]] = {}
+"""By scheme, the digests of those files when its clients were created."""
 
 PARALLEL_PARTS: Final = 4
 """The most parts in memory, including the one that is being filled. aiohttp copies each once."""
@@ -52,16 +63,14 @@ class S3Upload:
     """A multipart upload with the methods of fsspec's files. They raise the errors of s3fs.
 
     A part is sent once a write has filled it to `PART_BYTES`, or to the ``default_block_size`` in
-    fsspec's configuration. The requests run in fsspec's event loop.
-
-    Args:
-        filesystem: an ``S3FileSystem``.
-        path: the bucket and key.
+    fsspec's configuration. It carries a digest, which the server checks. The requests run in
+    fsspec's event loop.
     """
 
-    def __init__(self, filesystem: Any, path: str) -> None:  # noqa: ANN401 - fsspec has no types
+    def __init__(self, url: Url) -> None:
+        filesystem, path = _resolve(url)
         bucket, key, _ = filesystem.split_path(path)
-        self._filesystem = filesystem
+        self._url = url
         self._target = {"Bucket": bucket, "Key": key}
         self._target["UploadId"] = self._request("create_multipart_upload").result()["UploadId"]
         self._part_bytes = filesystem.storage_options.get("default_block_size") or PART_BYTES
@@ -100,7 +109,9 @@ class S3Upload:
         # Bytes, because s3fs repeats a request without rewinding a file.
         body = self._buffer.getvalue()
         self._buffer = io.BytesIO()
-        part = self._request("upload_part", PartNumber=len(self._parts) + 1, Body=body)
+        digest = base64.b64encode(hashlib.md5(body, usedforsecurity=False).digest()).decode()
+        number = len(self._parts) + 1
+        part = self._request("upload_part", PartNumber=number, Body=body, ContentMD5=digest)
         self._parts.append(part)
         self._in_flight.add(part)
         if len(self._parts) == _NUM_SMALL_PARTS:
@@ -113,7 +124,7 @@ class S3Upload:
                 part.result()
 
     def _request(self, method: str, **arguments: object) -> Future[Any]:
-        filesystem = self._filesystem
+        filesystem, _ = _resolve(self._url)  # An upload may outlast its credentials.
         call = filesystem._call_s3(method, filesystem.req_kw, **self._target, **arguments)
         return asyncio.run_coroutine_threadsafe(call, filesystem.loop)
 
@@ -137,7 +148,7 @@ def require_backend(url: Url) -> None:
 
 
 def check_writable(folder: Url) -> None:
-    """Writes and removes a small object, to reveal a misconfiguration before the first upload.
+    """Writes, reads and removes a small object, to reveal a misconfiguration before any upload.
 
     It raises only a `UsageError`, and returns within `CHECK_WAIT_S`. An outage is logged, because
     it must not keep a fleet from restarting.
@@ -146,10 +157,8 @@ def check_writable(folder: Url) -> None:
     checked: Future[None] = Future()
 
     def check() -> None:
-        probe = folder / f".write-test-{secrets.token_hex(8)}"
         try:
-            write(probe, [b"write test\n"], shown=folder)
-            remove([probe])
+            _probe(folder)
         except DilocoError as error:
             checked.set_exception(error)
         else:
@@ -165,6 +174,24 @@ def check_writable(folder: Url) -> None:
         raise
     except DilocoError as error:
         logger.warning("uploads will fail until this is fixed: %s", error.message)
+
+
+def _probe(folder: Url) -> None:
+    probe = folder / f".write-test-{secrets.token_hex(8)}"
+    content = b"write test\n"
+    with _uploaded(probe, [content], shown=folder) as (commit, _):
+        commit()
+    stored = read(probe)
+    remove([probe])
+    if stored != content:
+        raise UsageError(Reason.CONFIG_INVALID, _changed(folder), path=folder)
+
+
+def _changed(url: Url) -> str:
+    return (
+        f"writing {url} failed: the server holds other bytes than were sent; check any proxy, and "
+        "unset AWS_REQUEST_CHECKSUM_CALCULATION, whose encoding some servers store as data"
+    )
 
 
 def sizes(folder: Url) -> dict[str, int]:
@@ -211,29 +238,43 @@ def blocks_of(path: Path) -> Iterator[bytes]:
         yield from iter(lambda: file.read(BLOCK_BYTES), b"")
 
 
-def write(url: Url, blocks: Blocks, *, shown: Url | None = None) -> None:
+def write(url: Url, blocks: Blocks) -> None:
     """Writes an object, which appears only once it is whole. See `staged`."""
-    with staged(url, blocks, shown=shown) as commit:
+    with staged(url, blocks) as commit:
         commit()
 
 
 @contextlib.contextmanager
-def staged(url: Url, blocks: Blocks, *, shown: Url | None = None) -> Iterator[Callable[[], None]]:
-    """Uploads an object, and yields a function that makes it visible.
+def staged(url: Url, blocks: Blocks) -> Iterator[Callable[[], None]]:
+    """Uploads an object, and yields a function that makes it visible and checks its size.
 
     Without that call, the upload is discarded and an earlier object stays.
 
     Args:
         url: the object.
         blocks: its content, not empty. An error that they raise passes through unchanged.
-        shown: the URL that errors name, if not ``url``.
     """
-    shown = shown or url
+    with _uploaded(url, blocks, shown=url) as (commit, num_bytes):
+
+        def commit_and_check() -> None:
+            commit()
+            with _errors(url, "checking"):
+                filesystem, path = _resolve(url)
+                if filesystem.size(path) != num_bytes:
+                    raise DilocoError(Reason.STORAGE_FAILED, _changed(url), path=url)
+
+        yield commit_and_check
+
+
+@contextlib.contextmanager
+def _uploaded(url: Url, blocks: Blocks, *, shown: Url) -> Iterator[tuple[Callable[[], None], int]]:
+    """Like `staged` without the check. It also yields the size, and its errors name ``shown``."""
     with _errors(shown, "writing"):
         filesystem, path = _resolve(url)
         kind = _ObjectUpload if _is_object_store(filesystem) else _FileUpload
-        upload = (S3Upload if url.scheme in _S3 else kind)(filesystem, path)
+        upload = S3Upload(url) if url.scheme in _S3 else kind(filesystem, path)
     is_committed = False
+    num_bytes = 0
 
     def commit() -> None:
         nonlocal is_committed
@@ -245,9 +286,10 @@ def staged(url: Url, blocks: Blocks, *, shown: Url | None = None) -> Iterator[Ca
         for piece in _aligned(blocks):
             with _errors(shown, "writing"):
                 upload.write(piece)
+            num_bytes += len(piece)
         with _errors(shown, "writing"):
             upload.close()
-        yield commit
+        yield commit, num_bytes
     finally:
         if not is_committed:
             with contextlib.suppress(Exception):  # The first error is the one to report.
@@ -344,17 +386,39 @@ def _resolve(url: Url) -> tuple[Any, str]:
     require_backend(url)
     import fsspec  # noqa: PLC0415 - as above
 
+    credentials = list(_credential_digests())
+    if _credentials_read.get(url.scheme, credentials) != credentials:
+        fsspec.get_filesystem_class(url.scheme).clear_instance_cache()
+    _credentials_read[url.scheme] = credentials
     options = {}
     if url.scheme in _S3:
-        # s3fs repeats unanswered requests itself. With botocore's five attempts for each of those,
-        # an unreachable server would be reported after minutes.
         own = fsspec.config.conf.get("s3", {}).get("config_kwargs", {})
-        options["config_kwargs"] = {"retries": {"total_max_attempts": 2}, **own}
+        options["config_kwargs"] = _s3_config() | own
     filesystem, path = fsspec.core.url_to_fs(url.text, **options)
     filesystem.invalidate_cache()  # Other processes write to the same folders.
     if url.scheme in _S3:
         filesystem.s3.meta.events.register("needs-retry.s3", _backoff_s, unique_id=__name__)
     return filesystem, path
+
+
+def _credential_digests() -> Iterator[bytes]:
+    for variable, default in _CREDENTIAL_FILES.items():
+        with contextlib.suppress(OSError):
+            path = Path(os.path.expanduser(os.environ.get(variable, default)))
+            yield hashlib.sha256(path.read_bytes()).digest()
+
+
+def _s3_config() -> dict[str, object]:
+    from botocore.config import Config  # noqa: PLC0415 - optional
+
+    # s3fs repeats unanswered requests itself. With botocore's five attempts for each of those, an
+    # unreachable server would be reported after minutes.
+    config: dict[str, object] = {"retries": {"total_max_attempts": 2}}
+    # Since 1.36, botocore appends checksums in an encoding that some servers store as data.
+    option = "request_checksum_calculation"
+    if option in Config.OPTION_DEFAULTS and f"AWS_{option.upper()}" not in os.environ:
+        config[option] = "when_required"
+    return config
 
 
 def _backoff_s(response: Any, attempts: int, **_: object) -> float | None:  # noqa: ANN401

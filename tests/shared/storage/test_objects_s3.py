@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import base64
 import gc
+import hashlib
 import os
 import re
 import threading
@@ -12,7 +14,7 @@ from urllib.parse import parse_qs, urlsplit
 import fsspec
 import pytest
 
-from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.storage import objects
 from decoupled_diloco.storage.objects import PARALLEL_PARTS
 from decoupled_diloco.values.urls import Url
@@ -30,7 +32,10 @@ class Handler(BaseHTTPRequestHandler):
         self.server.awake.wait()
         status, body = 200, b"<Result><UploadId>1</UploadId></Result>"
         number = int(parse_qs(urlsplit(self.path).query).get("partNumber", [0])[0])
-        if self.command == "PUT" and self.server.refusals:
+        self.server.requests.append(self.headers)
+        if self.command in ("GET", "HEAD"):
+            body = b"".join(x for _, x in sorted(self.server.parts.items())) + self.server.added
+        elif self.command == "PUT" and self.server.refusals:
             status, body = self.server.refusals.pop(), b"<Error><Code>Busy</Code></Error>"
         elif self.command == "PUT":
             self.server.on_part(number)
@@ -41,9 +46,9 @@ class Handler(BaseHTTPRequestHandler):
         self.send_header("ETag", f'"{number}"')
         self.send_header("Content-Length", str(len(body)))
         self.end_headers()
-        self.wfile.write(body)
+        self.wfile.write(b"" if self.command == "HEAD" else body)
 
-    do_PUT = do_POST = do_DELETE = answer  # noqa: N815
+    do_GET = do_HEAD = do_PUT = do_POST = do_DELETE = answer  # noqa: N815
 
     def log_message(self, *_):
         pass
@@ -77,6 +82,7 @@ def server():
 def s3(server):
     server.refusals, server.parts, server.awake = [], {}, threading.Event()
     server.others, server.on_part = [], lambda _: None
+    server.requests, server.added = [], b""
     server.awake.set()
     return server
 
@@ -156,6 +162,39 @@ def test_a_refused_part_aborts_the_upload(s3, small_parts):
     with pytest.raises(DilocoError):
         objects.write(OBJECT, [bytes(6 << 20)] * 2)
     assert [method for method, _ in s3.others] == ["POST", "DELETE"]
+
+
+def test_a_part_carries_its_digest_and_no_checksum_of_the_clients(s3):
+    objects.write(OBJECT, [b"weights"])
+    [part] = [x for x in s3.requests if "Content-MD5" in x]
+    assert base64.b64decode(part["Content-MD5"]) == hashlib.md5(b"weights").digest()
+    assert not [name for name in part if "checksum" in name.lower()]
+
+
+def test_an_upload_fails_if_the_server_holds_other_bytes(s3):
+    s3.added = b"0\r\nx-amz-checksum-crc32"
+    with pytest.raises(DilocoError, match="other bytes") as caught:
+        objects.write(OBJECT, [b"weights"])
+    assert caught.value.reason is Reason.STORAGE_FAILED
+    with pytest.raises(UsageError, match="other bytes"):
+        objects.check_writable(Url("s3://bucket/run"))
+
+
+def test_an_upload_goes_on_with_renewed_credentials(s3, small_parts, monkeypatch, tmp_path):
+    def renew(token):
+        keys = "[default]\naws_access_key_id=a\naws_secret_access_key=b\n"
+        (tmp_path / "credentials").write_text(f"{keys}aws_session_token={token}\n")
+
+    def blocks():
+        renew("second")
+        yield b"weights"
+
+    monkeypatch.delenv("AWS_ACCESS_KEY_ID")
+    monkeypatch.delenv("AWS_SECRET_ACCESS_KEY")
+    monkeypatch.setenv("AWS_SHARED_CREDENTIALS_FILE", str(tmp_path / "credentials"))
+    renew("first")
+    objects.write(OBJECT, blocks())
+    assert [x["X-Amz-Security-Token"] for x in s3.requests] == ["first"] + ["second"] * 3
 
 
 def test_the_check_at_a_start_does_not_wait_for_a_silent_server(s3, monkeypatch, caplog):

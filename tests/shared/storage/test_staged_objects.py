@@ -43,6 +43,9 @@ def test_an_earlier_object_stays_until_the_commit(kind, monkeypatch):
         def _open(self, path, mode, autocommit, **_):
             return kind(self, path, mode, autocommit=autocommit)
 
+        def size(self, path):
+            return len(self.objects[path])
+
     bucket, url = Bucket(), Url("az://bucket/model")
     bucket.objects = {"model": b"old"}
     monkeypatch.setattr(objects, "_resolve", lambda _: (bucket, "model"))
