@@ -391,9 +391,9 @@ class Reason(StrEnum):
     STORE_CORRUPT = "STORE_CORRUPT"
     """A file in a store is damaged.
 
-    A running process repairs it, and a starting one exits.
+    A running process repairs it. A starting one turns to a peer or a snapshot, or else exits.
 
-    Remedy: Check that disk, and take a snapshot.
+    Remedy: Check that disk.
     """
     STORE_LOST = "STORE_LOST"
     """A store that held the run is missing or empty."""

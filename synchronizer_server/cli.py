@@ -22,7 +22,7 @@ from decoupled_diloco.config.flags import CONTEXT_SETTINGS
 from decoupled_diloco.config.help import GroupedCommand, GroupedOption
 from decoupled_diloco.config.loading import Loaded, cli_errors, click_options, load_settings
 from decoupled_diloco.config.text_files import read_text
-from decoupled_diloco.errors import EXIT_OK, Reason, UsageError
+from decoupled_diloco.errors import EXIT_OK, DilocoError, Reason, UsageError
 from decoupled_diloco.recipe_choice import describe_defaults
 from decoupled_diloco.rpc.event_loop import loop_factory
 from decoupled_diloco.settings import RunSettings
@@ -72,8 +72,8 @@ def serve(config_file: Path | None, trainer_json_file: Path | None, **flags: obj
 
     If the store already holds a run, a run setting that you leave out keeps its stored value.
     """
-    from synchronizer_server.node.run_settings import SettingsAdopted, choose_settings
-    from synchronizer_server.server import Server
+    from decoupled_diloco.storage.records import DAMAGE
+    from synchronizer_server.node.fallback import mend_store
 
     if trainer_json_file is not None:
         try:
@@ -87,6 +87,19 @@ def serve(config_file: Path | None, trainer_json_file: Path | None, **flags: obj
     configure_logging(
         log_format="json" if settings.log_format == "json" else "text", process="synchronizer"
     )
+    try:
+        return _serve(settings, flags, config_file)
+    except DilocoError as error:
+        if error.reason not in DAMAGE or not mend_store(settings):
+            raise
+    gc.collect()  # The first attempt may have loaded most of the model.
+    return _serve(settings, flags, config_file)
+
+
+def _serve(settings: ServerSettings, flags: dict[str, object], config_file: Path | None) -> int:
+    from synchronizer_server.node.run_settings import SettingsAdopted, choose_settings
+    from synchronizer_server.server import Server
+
     load = partial(_load, RunSettings, "run", flags, config_file)
     choice = choose_settings(load, settings.store, settings.tape_dir)
     _tune_collector(choice.run.num_learners)

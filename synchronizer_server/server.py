@@ -37,6 +37,7 @@ from decoupled_diloco.v1 import (
 )
 from decoupled_diloco.values.urls import Url
 from synchronizer_server.capacity.check import check_capacity, has_usual_memory
+from synchronizer_server.election.authentication import read_key
 from synchronizer_server.election.leadership import Candidate
 from synchronizer_server.http.facts import Sources
 from synchronizer_server.http.history import History
@@ -88,7 +89,6 @@ from synchronizer_server.tasks import first_of
 
 logger = logging.getLogger(__name__)
 
-_MIN_KEY_BYTES: Final = 16
 _LONG_LOAD_S: Final = 2.0
 
 
@@ -485,32 +485,6 @@ def _prepare_process(settings: ServerSettings, run: RunSettings | None = None) -
     use_threads(threads_for(settings.threads, run) if run else settings.threads or 1)
     if this_platform().kernels != "C":
         logger.warning("merging with NumPy: %s", NUMPY_REMEDY)
-
-
-def read_key(path: Path | None) -> bytes:
-    """Reads the secret that signs leadership claims.
-
-    Raises:
-        UsageError: CONFIG_CONFLICT without a path, CONFIG_INVALID for an unreadable or short key.
-    """
-    if path is None:
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
-            "peers are given but no key_file: leadership claims must be signed; give every "
-            "synchronizer of the run the same file with a secret, such as `openssl rand -hex 32`",
-        )
-    try:
-        key = path.read_bytes().strip()
-    except OSError as error:
-        raise UsageError(
-            Reason.CONFIG_INVALID, f"key_file {path} cannot be read: {error.strerror}"
-        ) from error
-    if len(key) < _MIN_KEY_BYTES:
-        raise UsageError(
-            Reason.CONFIG_INVALID,
-            f"key_file {path} holds {len(key)} bytes; give a secret of at least {_MIN_KEY_BYTES}",
-        )
-    return key
 
 
 def _tape_options(settings: ServerSettings) -> TapeOptions | None:

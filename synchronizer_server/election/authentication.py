@@ -8,12 +8,15 @@ from __future__ import annotations
 
 import secrets
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Final
 
+from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.rpc.claims import Claim, is_signature, sign
 from decoupled_diloco.v1 import admin_pb2
 
 NONCE_BYTES: Final = 32
+_MIN_KEY_BYTES: Final = 16
 
 _STANDBY: Final = b"decoupled-diloco replication standby v1"
 _LEADER: Final = b"decoupled-diloco replication leader v1"
@@ -95,3 +98,29 @@ def _status_fields(
     claim = status.claim
     position = (status.record_term, status.global_step)
     return (status.run_id, nonce, status.role, *position, claim.term, claim.leader_id)
+
+
+def read_key(path: Path | None) -> bytes:
+    """Reads the secret that signs leadership claims.
+
+    Raises:
+        UsageError: CONFIG_CONFLICT without a path, CONFIG_INVALID for an unreadable or short key.
+    """
+    if path is None:
+        raise UsageError(
+            Reason.CONFIG_CONFLICT,
+            "peers are given but no key_file: leadership claims must be signed; give every "
+            "synchronizer of the run the same file with a secret, such as `openssl rand -hex 32`",
+        )
+    try:
+        key = path.read_bytes().strip()
+    except OSError as error:
+        raise UsageError(
+            Reason.CONFIG_INVALID, f"key_file {path} cannot be read: {error.strerror}"
+        ) from error
+    if len(key) < _MIN_KEY_BYTES:
+        raise UsageError(
+            Reason.CONFIG_INVALID,
+            f"key_file {path} holds {len(key)} bytes; give a secret of at least {_MIN_KEY_BYTES}",
+        )
+    return key

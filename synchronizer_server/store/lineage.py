@@ -12,6 +12,7 @@ from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.storage import presence
 from decoupled_diloco.storage.cuts import StoredCut
 from decoupled_diloco.storage.records import DAMAGE, corrupt, newest_complete, readable
+from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.store.envelope import Envelope, decode_record
 from synchronizer_server.store.files import storage_errors
 from synchronizer_server.store.paths import StorePaths
@@ -81,6 +82,15 @@ def _remedy(paths: StorePaths, newest: Path, previous: Envelope | None, damaged:
         "restore it from a backup, restore a snapshot, or restart this synchronizer with an empty "
         "store, which an in-sync peer will fill"
     )
+
+
+def last_record_without(paths: StorePaths, run_id: str, damaged: Path) -> RoundRecord | None:
+    """Returns the last record before the newest, in its term, that does not need a damaged file."""
+    files = paths.records() if damaged.is_relative_to(paths.directory) else []
+    earlier = [file for file in reversed(files[:-1]) if file.term == files[-1].term]
+    with storage_errors(paths.directory):
+        found = readable(earlier, partial(_decode, run_id))
+        return next((x.record for x in found if _can_do_without(paths, x, damaged)), None)
 
 
 def _can_do_without(paths: StorePaths, envelope: Envelope, damaged: Path) -> bool:

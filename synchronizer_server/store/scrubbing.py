@@ -139,7 +139,4 @@ class Scrubber:
                 return ""
         except DilocoError as error:
             return f"{damage.problem}. It could not be repaired yet: {error.message}"
-        return (
-            f"{damage.problem}. The store was repaired from memory. Check its disk, and take a "
-            "snapshot, because earlier ones may share the damaged file"
-        )
+        return f"{damage.problem}. The store was repaired from memory. Check its disk"

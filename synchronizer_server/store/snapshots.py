@@ -1,4 +1,4 @@
-"""Snapshots on disk: hard links to a record's files, and a manifest that is written last.
+"""Snapshots on disk: copies of a record's files, and a manifest that is written last.
 
     PATH/snapshots/TERM.STEP/round-0000000123.json            the record of the cut
     PATH/snapshots/TERM.STEP/shard-0-of-1.fragment-0003.*     checkpoints and log entries
@@ -12,7 +12,8 @@
     PATH/snapshots/TERM.STEP/periodic                         if it may be pruned
     PATH/snapshots/TERM.STEP/never-prune                      if it keeps rounds that left the run
 
-Files of the store are never changed, only replaced, so a link to one is as good as a copy.
+A snapshot shares no file with the store or with another snapshot, so one damaged file spoils only
+one of them. Hard links serve where the store's files are about to leave it, or the disk is short.
 
 The leader takes a snapshot with `DiskSnapshots.pin`, waits for the shards and the learners to add
 their files, and completes it with `keep`, which prunes the periodic ones. A snapshot that fails
@@ -119,7 +120,7 @@ class DiskSnapshots:
             check_own(self._directory(manifest.name), run_uid)
 
     def pin(self, cut: Cut) -> None:
-        """Links a record and its files into the snapshot that is named after it, and syncs them.
+        """Puts a record and its files into the snapshot that is named after it, and syncs them.
 
         Raises:
             DilocoError: ``DISK_FULL``, ``STORAGE_FAILED``, or as `check_owner`.
@@ -129,17 +130,19 @@ class DiskSnapshots:
         directory = self._directory(name)
         make_directory(directory)
         remove_mark(directory, name.line)  # A store's backup may repeat a name.
+        is_passing = self._is_rescue(name) or self._is_staging
+        put = link_or_copy if is_passing or not _has_room(directory, cut) else _copy
         # First, because the buffers may be replaced while the fragments are copied.
         if presence.exists(self._paths.buffers):
-            _link(self._paths.buffers, directory / BUFFERS_FILE)
+            put(self._paths.buffers, directory / BUFFERS_FILE)
         for fragment in range(len(cut.held)):
             # Held anew, because a checkpoint may have shortened the log since the commit.
             held = cut.log.hold(cut.target(fragment))
             for file in held.files:
-                _link(cut.log.path(file), directory / file.name)
+                put(cut.log.path(file), directory / file.name)
                 reach(FaultPoint.MID_SNAPSHOT)
         # With the run's description, a snapshot can be exported without its store.
-        _link(self._paths.run, directory / RUN_FILE)
+        put(self._paths.run, directory / RUN_FILE)
         record = encode_record(dataclasses.replace(cut.stored, forced=True))
         write_durably(directory / record_name(name.global_step), record)
 
@@ -166,8 +169,6 @@ class DiskSnapshots:
 
     def count_fitting(self, expected_bytes: float = 1.0) -> int:
         """Returns how many periodic snapshots fit into their share of the disk.
-
-        Files count in full although they may be links, because the store soon replaces its own.
 
         Args:
             expected_bytes: the size of one, which applies until there is one to measure.
@@ -218,7 +219,11 @@ class DiskSnapshots:
 
     def for_rescues(self) -> DiskSnapshots:
         """Returns these snapshots, unless they only pass through their folder to a URL."""
-        return self.in_store() if self._paths.snapshots == self._paths.root / STAGING else self
+        return self.in_store() if self._is_staging else self
+
+    @property
+    def _is_staging(self) -> bool:
+        return self._paths.snapshots == self._paths.root / STAGING
 
     def begin_rescue(self, cut: Cut) -> bool:
         """Pins the store's newest cut for good. Repeat the call after a crash.
@@ -241,7 +246,7 @@ class DiskSnapshots:
         if not self._is_complete(name):
             self.pin(cut)
             for path in filter(presence.exists, (self._paths.positions, self._paths.curves)):
-                _link(path, directory / path.name)
+                link_or_copy(path, directory / path.name)
             sync_path(directory)
         return True
 
@@ -367,7 +372,7 @@ class DiskSnapshots:
     def put_back_run(self, name: SnapshotName) -> None:
         """Gives an empty store a snapshot's description. Raises DISK_FULL or STORAGE_FAILED."""
         if not presence.exists(self._paths.run):
-            _link(self._directory(name) / RUN_FILE, self._paths.run)
+            _copy(self._directory(name) / RUN_FILE, self._paths.run)
             sync_path(self._paths.root)
 
     def _directory(self, name: SnapshotName) -> Path:
@@ -486,7 +491,22 @@ def _record_path(pinned: Path) -> Path:
     return pinned / record_name(SnapshotName.parse(pinned.name).global_step)
 
 
-def _link(source: Path, target: Path) -> None:
+def _has_room(folder: Path, cut: Cut) -> bool:
+    """Whether a copy of a cut leaves the store as much room again."""
+    free = volume_of(folder).free_bytes(folder)
+    logs = [cut.log.hold(cut.target(fragment)) for fragment in range(len(cut.held))]
+    with storage_errors(folder):
+        paths = (cut.log.path(file) for held in logs for file in held.files)
+        return free is None or 2 * sum(path.stat().st_size for path in paths) <= free
+
+
+def _copy(source: Path, target: Path) -> None:
+    with storage_errors(target), source.open("rb") as file:
+        blocks = iter(lambda: file.read(_COPY_BYTES), b"")
+        write_blocks(target, blocks, sync=True, num_bytes=source.stat().st_size)
+
+
+def link_or_copy(source: Path, target: Path) -> None:
     """Gives a file a second name, durably, and replaces any file of that name.
 
     The replacement is atomic, because a complete snapshot may have that name already.
@@ -502,7 +522,6 @@ def _link(source: Path, target: Path) -> None:
         except OSError as error:
             if error.errno not in _NO_LINKS:
                 raise
-            with source.open("rb") as file:
-                write_blocks(target, iter(lambda: file.read(_COPY_BYTES), b""), sync=True)
+            _copy(source, target)
         else:
             temporary.replace(target)

@@ -162,8 +162,11 @@ def test_resume_with_a_conflicting_setting_changes_nothing(
 
 
 @pytest.mark.fresh_processes  # A forked synchronizer may fail before the others handle signals.
-def test_a_damaged_store_is_refused_and_left_alone(fleet: Fleet) -> None:
+def test_a_damaged_store_without_snapshots_is_refused_and_left_alone(fleet: Fleet) -> None:
     """One flipped byte in the newest fragment: which file, what to do, and nothing is written."""
+    shutil.rmtree(fleet.files.snapshots)
+    for record in sorted(fleet.files.store.glob("group-000/term-*/round-*.json"))[:-1]:
+        record.unlink()
     checkpoints = fleet.files.store.glob("group-000/log/*.checkpoint")
     newest = max(checkpoints, key=lambda path: path.stem.rpartition("-")[2])
     content = bytearray(newest.read_bytes())

@@ -21,7 +21,7 @@ from diloco_fleet.run_files import RunFiles
 from learner_client.train.corpus import INDEXED, PACKED, open_corpus, read_info
 from learner_client.train.data import batch_of
 from synchronizer_server.cli import SECTIONS
-from synchronizer_server.server import read_key
+from synchronizer_server.election.authentication import read_key
 from tests.support.messages import mentions
 
 

@@ -38,6 +38,7 @@ from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from synchronizer_server.cli import main
 from synchronizer_server.server import Server
 from synchronizer_server.settings import ServerSettings
+from synchronizer_server.store import DiskStore
 from tests.support.messages import lines_mention
 from tests.support.synchronizer.fake_learner import TENSORS, layout_of, make_settings
 from tests.support.synchronizer.served_process import FLAGS, Served
@@ -295,10 +296,10 @@ class Trainer:
         assert answer.outcome == pb.PUSH_OUTCOME_ACCEPTED, answer
 
 
-def test_a_killed_run_resumes_completes_and_detects_damage(
+def test_a_killed_run_resumes_completes_and_survives_damage(
     start: Callable[..., Served], tmp_path: Path
 ) -> None:
-    """The first process is killed, the second completes the run, and the third finds damage."""
+    """The first process is killed, the second completes the run, and the others find damage."""
     first = start("--total-global-steps", "4")
     with first.channel() as channel:
         trainer = Trainer(channel)
@@ -315,14 +316,28 @@ def test_a_killed_run_resumes_completes_and_detects_damage(
         assert (trainer.joined.incarnation.term, trainer.joined.incarnation.number) == (2, 2)
         assert not trainer.joined.seed
         trainer.train(2)
-        wait_for(lambda: trainer.status().state == "complete")
+        wait_for(lambda: trainer.status().snapshot.complete == "2.4")
+        versions = [v.digest for v in trainer.status().versions]
         second.send_signal(signal.SIGTERM)
         assert second.wait() == 0
 
-    for path in (tmp_path / "store").rglob("*.checkpoint"):
+    damage_checkpoints(tmp_path / "store/group-000")
+    third = start()
+    wait_for(lambda: "resuming at global step 4" in third.output())
+    assert "to snapshot 2.4" in third.output()
+    third.kill()
+    with contextlib.closing(DiskStore(tmp_path / "store", "run")) as store:
+        assert [v.digest for v in store.check().record.versions] == versions
+
+    damage_checkpoints(tmp_path / "store/group-000")
+    damage_checkpoints(tmp_path / "store/snapshots")
+    fourth = start()
+    assert fourth.wait() == 74
+    assert fourth.output().splitlines()[-1].startswith("error: STORE_CORRUPT: "), fourth.output()
+
+
+def damage_checkpoints(folder: Path) -> None:
+    for path in folder.rglob("*.checkpoint"):
         data = bytearray(path.read_bytes())
         data[-1] ^= 1
         path.write_bytes(bytes(data))
-    third = start()
-    assert third.wait() == 74
-    assert third.output().splitlines()[-1].startswith("error: STORE_CORRUPT: "), third.output()

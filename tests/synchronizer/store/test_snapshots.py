@@ -211,13 +211,26 @@ def refuse_links(monkeypatch: pytest.MonkeyPatch, code: int = errno.EXDEV) -> No
     monkeypatch.setattr(os, "link", refuse)
 
 
-@pytest.mark.parametrize("code", [errno.EPERM, errno.EXDEV])
-def test_without_hard_links_checkpoints_and_logs_are_copied(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: int
+def test_a_snapshot_consists_of_links_if_the_disk_is_short(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    with contextlib.closing(open_disk(tmp_path)) as store:
+        cut = rounds(store, begin(store), 3)
+        monkeypatch.setattr(machine, "free_disk", lambda _: 1000)
+        folder = tmp_path / "snapshots" / str(snapshot(store, cut))
+    assert {path.stat().st_nlink for path in folder.glob("shard-*")} == {2}
+
+
+@pytest.mark.parametrize("code", [None, errno.EPERM, errno.EXDEV])
+def test_checkpoints_and_logs_are_copied(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: int | None
+) -> None:
+    """With an error code, the disk is short, but it has no hard links."""
     store = open_disk(tmp_path, checkpoint_every=4)
     cut = rounds(store, begin(store), 11)
-    refuse_links(monkeypatch, code)
+    if code is not None:
+        monkeypatch.setattr(machine, "free_disk", lambda _: 1000)
+        refuse_links(monkeypatch, code)
     name = snapshot(store, cut)
     copies = list((tmp_path / "snapshots" / str(name)).iterdir())
     assert {path.suffix for path in copies} == {"", ".json", ".checkpoint", ".entry"}
@@ -361,6 +374,8 @@ def test_a_full_disk_fails_the_snapshot_and_nothing_else(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, operation: str
 ) -> None:
     failures = 0
+    if operation == "link":  # Only a disk that is short gets links.
+        monkeypatch.setattr(machine, "free_disk", lambda _: 1000)
     for at in range(1, 1000):
         store = open_disk(tmp_path / str(at))
         first = rounds(store, begin(store), 2)
