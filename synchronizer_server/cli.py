@@ -177,6 +177,12 @@ def _run_process(
     is_flag=True,
     help="Do nothing if the run was last restored from this snapshot, which must be a TERM.STEP.",
 )
+@click.option(
+    "--peers",
+    metavar="HOST:PORT,...",
+    help="The other synchronizers, if the snapshot, a TERM.STEP, is only in one of the stores. Run "
+    "this before each of them starts. TLS comes from the DILOCO_TLS_* variables.",
+)
 def restore(
     *,
     store: Path,
@@ -186,24 +192,34 @@ def restore(
     branch_from: str | None,
     skip_data: str | None,
     once: bool,
+    peers: str | None,
 ) -> int:
     """Restores a snapshot. The synchronizer resumes from it at its next start."""
     from decoupled_diloco.storage.snapshots import SnapshotName
     from synchronizer_server.node.branch import branch_stores
-    from synchronizer_server.node.restore import restore_store, was_restored
+    from synchronizer_server.node.restore import restore_among_peers, restore_store, was_restored
 
     location = path_or_url(snapshots) if snapshots else None
+    if peers and (snapshots or branch_from):
+        why = "--peers is for snapshots in the stores; leave it out, and restore into every store"
+        raise UsageError(Reason.CONFIG_CONFLICT, why)
     if once and was_restored(store, location, SnapshotName.parse(snapshot)):
         click.echo(f"the run was already restored from snapshot {snapshot}; nothing is changed")
         return EXIT_OK
-    if branch_from:
+    if peers:
+        name = SnapshotName.parse(snapshot)
+        own = _load(ServerSettings, "synchronizer", {"peers": peers}, None).value
+        result = restore_among_peers(
+            store, run_id, name, skip_data, peers=own.peer_addresses, security=own.security()
+        )
+    elif branch_from:
         source = path_or_url(branch_from)
         result = branch_stores(
             [store], run_id, location, source=source, choice=snapshot, skip_data=skip_data
         )
     else:
         result = restore_store(store, run_id, location, snapshot, skip_data)
-    click.echo(result.describe())
+    click.echo(result.describe() if result else "a peer has restored it; this store will follow it")
     return EXIT_OK
 
 

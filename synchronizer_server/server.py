@@ -61,6 +61,7 @@ from synchronizer_server.node.ports import COMMON_SERVICES, SERVICES, Ports
 from synchronizer_server.node.run_settings import SettingsAdopted, SettingsChoice
 from synchronizer_server.node.shard import ShardProcess
 from synchronizer_server.node.snapshot_folder import WAIT_S, SnapshotFolder
+from synchronizer_server.node.standby_snapshots import keep_standby_snapshots
 from synchronizer_server.rpc.refusals import Refusals
 from synchronizer_server.runner import Runner, ThreadRunner
 from synchronizer_server.service.health import add_reflection
@@ -361,13 +362,16 @@ class Server:
         loop = asyncio.get_running_loop()
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, self._stopping.set)
-        works = (
+        works = [
             self._report_health(ports),
             self._store_watch.run(node.write_limit_s),
             _answer_during_load(ports, page, resources),
             delay.run(),
             scrubber.run(),
-        )
+        ]
+        if election is not None and not (self._settings.snapshots or self._settings.shards):
+            series = store.snapshots, node.followed_cut, self._run, self._snapshot_runner
+            works.append(keep_standby_snapshots(*series))
         beside = [asyncio.ensure_future(work) for work in works]
         try:
             await node.run(self._stopping, serve, resharding.run)

@@ -19,7 +19,7 @@ learner:
   processes: $processes
   gpus: 0
 
-# The run can return to a snapshot only if all pods share its location.
+# With a location that all pods share, snapshots outlive the hub and hold the optimizers' state.
 # snapshots: {location: s3://bucket/snapshots}
 # networkPolicy: {allowHttps: true}
 

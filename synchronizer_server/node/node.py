@@ -27,7 +27,7 @@ from decoupled_diloco.rpc.claims import Claim
 from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.settings import RunSettings
 from synchronizer_server.core import events as ev
-from synchronizer_server.core.election import Role
+from synchronizer_server.core.election import NO_RECORD, Role
 from synchronizer_server.election.leadership import STOPPING, Leadership
 from synchronizer_server.leader.engine import Engine
 from synchronizer_server.leader.fragments import Fragments
@@ -44,6 +44,7 @@ from synchronizer_server.service.admin import AdminService
 from synchronizer_server.service.switchboard import Switchboard
 from synchronizer_server.service.synchronizer import SynchronizerService
 from synchronizer_server.settings import ServerSettings
+from synchronizer_server.store.cut import Cut
 from synchronizer_server.tasks import cancel, first_of
 
 logger = logging.getLogger(__name__)
@@ -120,6 +121,12 @@ class Node:
         if self.assembled is not None:
             return ""
         return "does not serve the run yet" if self._copy is None else self._copy.why_not_ready
+
+    def followed_cut(self) -> Cut | None:
+        """Returns the store's newest cut while it is in sync with a leader; otherwise None."""
+        if self._copy is None or self.assembled is not None or self._copy.why_not_ready:
+            return None
+        return None if self._copy.position == NO_RECORD else self._resources.store.cut()
 
     def store_hang(self) -> str:
         """Describes a job of the store that hangs; empty if none does."""

@@ -8,24 +8,35 @@ A restore runs while no synchronizer uses the stores:
 4. It writes the first record of the new term. This is the commit; before it, the run is unchanged.
 5. It marks the snapshots of the discarded rounds, so that ``latest`` passes over them.
 
+Synchronizers that share no folder of snapshots restore with `restore_among_peers`. The store that
+has the snapshot then leads by a forced promotion, and the others follow it.
+
 With shards, the stores hold only records. The next start has the shards complete the snapshot of
 step 3 and load the restored one; see `shards.resharding`.
 """
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import dataclasses
 import logging
 import re
+import secrets
 import shutil
+import time
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
 
+import grpc
+
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.rpc.channel import ADMIN_DEADLINE_S, MAX_LISTING_MESSAGE_BYTES, open_channel
+from decoupled_diloco.rpc.wire import run_request
+from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.storage import objects
 from decoupled_diloco.storage.discard_marks import remove_mark, write_mark
 from decoupled_diloco.storage.run_identity import Parent, check_own, uid_at
@@ -36,7 +47,9 @@ from decoupled_diloco.storage.snapshots import (
     line_of,
 )
 from decoupled_diloco.storage.store_format import record_name
+from decoupled_diloco.v1.admin_pb2_grpc import AdminServiceStub
 from decoupled_diloco.values.urls import Url
+from synchronizer_server.core.election import SPREAD, TERM_GAP
 from synchronizer_server.core.forks import count_unshared, with_term_end
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.core.restored_data import (
@@ -52,6 +65,7 @@ from synchronizer_server.store.cut import Cut
 from synchronizer_server.store.disk import DiskStore
 from synchronizer_server.store.envelope import decode_record
 from synchronizer_server.store.files import read_if_exists, storage_errors
+from synchronizer_server.store.identity import StoreIdentity
 from synchronizer_server.store.paths import SNAPSHOTS, StorePaths
 from synchronizer_server.store.positions import Positions, ShardPosition
 from synchronizer_server.store.remote_snapshots import RemoteSnapshots
@@ -62,6 +76,8 @@ logger = logging.getLogger(__name__)
 
 LATEST = "latest"
 DISCARDED = "discarded"
+_PEER_WAIT_S = 60.0
+_POLL_S = 0.5
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -331,14 +347,58 @@ def restore_store(
     return restore_stores([path], run_id, snapshots, choice, skip_data)
 
 
+def restore_among_peers(
+    path: Path,
+    run_id: str,
+    name: SnapshotName,
+    skip_data: str | None,
+    *,
+    peers: Sequence[str],
+    security: Security,
+) -> RestoreResult | None:
+    """Restores a snapshot that lies in this store or in a peer's. Every peer calls this too.
+
+    A store without the snapshot waits until a peer leads the restored run. So if no store has the
+    snapshot, no synchronizer continues the unwanted rounds.
+
+    Returns:
+        None if a peer has restored it.
+
+    Raises:
+        DilocoError: as `restore_snapshot`; SNAPSHOT_NOT_FOUND if no peer does so in time.
+    """
+    is_here = any(x.name == name for x in complete_snapshots(path / SNAPSHOTS))
+    deadline = time.monotonic() + _PEER_WAIT_S
+    while not any(asyncio.run(_restored_at(peer, security)) == str(name) for peer in peers):
+        if is_here or time.monotonic() >= deadline:
+            return restore_stores([path], run_id, None, str(name), skip_data, is_forced=True)
+        time.sleep(_POLL_S)
+    return None
+
+
+async def _restored_at(peer: str, security: Security) -> str:
+    """Returns the snapshot that a leader's run was last restored from; empty if it is no leader."""
+    limit = MAX_LISTING_MESSAGE_BYTES
+    async with open_channel(peer, "peers", security, receive_bytes=limit) as channel:
+        with contextlib.suppress(grpc.aio.AioRpcError):
+            run = await AdminServiceStub(channel).GetRun(run_request(), timeout=ADMIN_DEADLINE_S)
+            return str(run.origin.restored_snapshot)
+    return ""
+
+
 def restore_stores(
     paths: Sequence[Path],
     run_id: str,
     snapshots: Path | Url | None,
     choice: str,
     skip_data: str | None = None,
+    *,
+    is_forced: bool = False,
 ) -> RestoreResult:
-    """Restores several stores of a run alike; returns the result of the most advanced one."""
+    """Restores several stores of a run alike; returns the result of the most advanced one.
+
+    With ``is_forced``, that one is promoted, and so displaces stores that were not restored.
+    """
     paths = sorted(paths, key=lambda path: StorePaths(path, 0).newest(), reverse=True)
     staging = paths[0] / STAGING
     folder, url = (staging, snapshots) if isinstance(snapshots, Url) else (snapshots, None)
@@ -355,6 +415,8 @@ def restore_stores(
         if choice == LATEST:
             manifests = _going_back(manifests, SnapshotName(*StorePaths(paths[0], 0).newest()))
         manifest, term = _plan(manifests, choice, highest_term)
+        if is_forced:
+            term += TERM_GAP + secrets.randbelow(SPREAD)
         if manifest.run_id != run_id:
             raise UsageError(
                 Reason.RUN_MISMATCH,
@@ -372,6 +434,8 @@ def restore_stores(
             _restore(store, manifest, term, skip_data, ends[0], own=end.cut)
             for store, end in zip(stores, ends, strict=True)
         ]
+        if is_forced:
+            StoreIdentity(paths[0]).set_forced_term(term)
     # A restore that begins a new line discards nothing, because the original may still be training.
     if highest_term and line_of(term) == line_of(highest_term):
         for own in [snapshots] if snapshots else [path / SNAPSHOTS for path in paths]:

@@ -130,8 +130,9 @@ class DiskSnapshots:
         directory = self._directory(name)
         make_directory(directory)
         remove_mark(directory, name.line)  # A store's backup may repeat a name.
-        is_passing = self._is_rescue(name) or self._is_staging
-        put = link_or_copy if is_passing or not _has_room(directory, cut) else _copy
+        free = volume_of(directory).free_bytes(directory)
+        is_short = free is not None and free < 2 * _size_of_log(cut)
+        put = link_or_copy if is_short or self._is_staging or self._is_rescue(name) else _copy
         # First, because the buffers may be replaced while the fragments are copied.
         if presence.exists(self._paths.buffers):
             put(self._paths.buffers, directory / BUFFERS_FILE)
@@ -166,6 +167,27 @@ class DiskSnapshots:
         # If this call has hung across a failover, a later name may be the new leader's.
         earlier = (name for name in self._own_names() if name < manifest.name)
         self._remove_all(name for name in earlier if name not in kept)
+
+    def take_alone(self, cut: Cut, keep: int) -> None:
+        """Takes a periodic snapshot without learners or shards, if it fits. Raises as `keep`."""
+        manifest = _manifest_without_learners(cut.record, "a standby took this snapshot")
+        is_taken = presence.exists(self._directory(manifest.name))
+        if is_taken or not (keep or self.count_fitting(_size_of_log(cut))):
+            return
+        try:
+            self._pin_with_progress(cut)
+            self.keep(manifest, keep)
+        except DilocoError:
+            self.drop(manifest.name)
+            raise
+
+    def _pin_with_progress(self, cut: Cut) -> None:
+        """Like `pin`, with the data positions and the curves that the store holds now."""
+        directory = self._directory(SnapshotName(cut.record.term, cut.record.global_step))
+        make_directory(directory)
+        for path in filter(presence.exists, (self._paths.positions, self._paths.curves)):
+            _copy(path, directory / path.name)
+        self.pin(cut)
 
     def count_fitting(self, expected_bytes: float = 1.0) -> int:
         """Returns how many periodic snapshots fit into their share of the disk.
@@ -244,10 +266,7 @@ class DiskSnapshots:
         write_durably(directory / _NEVER_PRUNE, b"delete this folder once you do not need it\n")
         self.make_permanent(name)
         if not self._is_complete(name):
-            self.pin(cut)
-            for path in filter(presence.exists, (self._paths.positions, self._paths.curves)):
-                link_or_copy(path, directory / path.name)
-            sync_path(directory)
+            self._pin_with_progress(cut)
         return True
 
     def end_rescue(self, record: RoundRecord) -> None:
@@ -261,14 +280,7 @@ class DiskSnapshots:
         # The run leaves these rounds, so `latest` must pass over them.
         write_durably(directory / f"line-{name.line}{MARK_SUFFIX}", b"")
         if not self._is_complete(name):
-            manifest = Manifest(
-                name=name,
-                run_id=record.run_id,
-                group=record.group,
-                versions=tuple(map(str, record.versions)),
-                participants={},
-                left_out=dict.fromkeys(record.incarnations, "only the hub's rounds were rescued"),
-            )
+            manifest = _manifest_without_learners(record, "only the hub's rounds were rescued")
             write_durably(directory / MANIFEST, encode_manifest(manifest))
         restore = ["--store", self._paths.root, "--snapshots", self._paths.snapshots]
         restore += ["--run-id", record.run_id, "--snapshot", str(name)]
@@ -397,6 +409,17 @@ class DiskSnapshots:
                 logger.warning("snapshot %s could not be removed yet: %s", name, error.message)
 
 
+def _manifest_without_learners(record: RoundRecord, why: str) -> Manifest:
+    return Manifest(
+        name=SnapshotName(record.term, record.global_step),
+        run_id=record.run_id,
+        group=record.group,
+        versions=tuple(map(str, record.versions)),
+        participants={},
+        left_out=dict.fromkeys(record.incarnations, why),
+    )
+
+
 def manifest_in(folder: Path | Url, data: bytes | None) -> Manifest | None:
     """Decodes a snapshot's manifest; None if it is missing, another's, or damaged and logged."""
     try:
@@ -491,13 +514,10 @@ def _record_path(pinned: Path) -> Path:
     return pinned / record_name(SnapshotName.parse(pinned.name).global_step)
 
 
-def _has_room(folder: Path, cut: Cut) -> bool:
-    """Whether a copy of a cut leaves the store as much room again."""
-    free = volume_of(folder).free_bytes(folder)
+def _size_of_log(cut: Cut) -> int:
     logs = [cut.log.hold(cut.target(fragment)) for fragment in range(len(cut.held))]
-    with storage_errors(folder):
-        paths = (cut.log.path(file) for held in logs for file in held.files)
-        return free is None or 2 * sum(path.stat().st_size for path in paths) <= free
+    with storage_errors(cut.log.folder):
+        return sum(cut.log.path(file).stat().st_size for held in logs for file in held.files)
 
 
 def _copy(source: Path, target: Path) -> None:

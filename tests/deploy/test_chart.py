@@ -159,7 +159,7 @@ def test_the_schema_has_every_setting_that_a_user_may_give():
         ({"checkpoints": {"location": "/data"}}, "a writable volume of learner.volumeMounts"),
         ({"snapshots": {"restore": 1.2}}, 'in quotes, such as "1.200"'),
         ({"snapshots": {"restore": "latest"}}, "a name from `diloco snapshot list`"),
-        ({"snapshots": {"restore": "1.200"}}, "needs snapshots.location"),
+        ({"snapshots": {"restore": "1.200", "branchFrom": "/parent"}}, "a location of its own"),
         (
             {"run": {"data_mode": "shards"}, "snapshots": {"skipData": 5}},
             "needs a run with run.data_mode leases",

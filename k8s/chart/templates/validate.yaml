@@ -53,9 +53,6 @@
 {{- if not (and (kindIs "string" .) (regexMatch `^\d+\.\d+$` .)) }}
 {{- fail "snapshots.restore must be a name from `diloco snapshot list`, in quotes, such as \"1.200\"" }}
 {{- end }}
-{{- if not $v.snapshots.location }}
-{{- fail "snapshots.restore needs snapshots.location, from which both synchronizers read the snapshot" }}
-{{- end }}
 {{- end }}
 {{- with $v.snapshots.branchFrom }}
 {{- if and (contains "://" .) $v.networkPolicy.enabled (not $v.networkPolicy.allowHttps) (not $v.networkPolicy.egress) }}
@@ -64,8 +61,8 @@
 {{- if not $v.snapshots.restore }}
 {{- fail "snapshots.branchFrom needs the parent's snapshot in snapshots.restore; clear both once the branch merges" }}
 {{- end }}
-{{- if eq (trimSuffix "/" .) (trimSuffix "/" $v.snapshots.location) }}
-{{- fail "snapshots.location is that of the parent; give the branch a location of its own" }}
+{{- if has (trimSuffix "/" $v.snapshots.location) (list "" (trimSuffix "/" .)) }}
+{{- fail "snapshots.location is empty or that of the parent; give the branch a location of its own" }}
 {{- end }}
 {{- end }}
 {{- if eq $v.role "all" }}

@@ -17,6 +17,7 @@ from benchmarks.harness.polling import wait_for
 from diloco_fleet.commands import promote, status
 from diloco_fleet.local.plan import free_ports
 from learner_client import Learner, load_published
+from synchronizer_server.cli import cli
 from synchronizer_server.node.restore import complete_snapshots
 from synchronizer_server.store.paths import StorePaths
 from tests.support.synchronizer.fake_learner import KEY
@@ -61,6 +62,12 @@ class Hub:
 
     def newest(self, number):
         return StorePaths(self.store(number), 0).newest()
+
+    def restore(self, number, name):
+        """Runs the command that precedes each synchronizer in the Helm chart."""
+        flags = f"--store={self.store(number)}", f"--peers={','.join(self.addresses)}"
+        command = ["restore", "--once", "--run-id=run", f"--snapshot={name}", *flags]
+        return CliRunner().invoke(cli, command, catch_exceptions=False).output
 
     def train(self, num_rounds):
         model = new_model()
@@ -114,3 +121,54 @@ def test_a_stale_standby_waits_for_the_former_leader_or_an_operator(tmp_path, is
         if is_promoted:
             assert load_published(new_model(), folder / kept[0]) == published
             assert f"--snapshot {kept[0]}`" in leader.output()
+
+
+@pytest.mark.release
+def test_a_snapshot_that_only_a_stale_store_has_is_restored(tmp_path):
+    with contextlib.ExitStack() as stack:
+        hub = Hub(stack, tmp_path)
+        hub.start_redis()
+        first = hub.start(0)
+        wait_for(lambda: hub.train(8) or complete_snapshots(hub.store(0) / "snapshots"))
+        name = complete_snapshots(hub.store(0) / "snapshots")[0].name
+        hub.train(2)
+        second = hub.start(1)
+        first.wait_until(lambda: "is in sync" in first.output(), "a standby")
+        wait_for(lambda: complete_snapshots(hub.store(1) / "snapshots"), "the standby's own")
+        first.kill()
+        hub.train(8)
+        second.kill()
+        term, given_up = hub.newest(1)
+
+        assert f"restored snapshot {name}" in hub.restore(0, name)
+        first = hub.start(0)
+        assert "will follow it" in hub.restore(1, name)
+        hub.start(1)
+        first.wait_until(lambda: "is in sync" in first.output(), "a standby")
+        assert hub.newest(0)[1] == hub.newest(1)[1] == name.global_step
+        kept = complete_snapshots(hub.store(1) / "snapshots")[-1]
+        assert str(kept.name) == f"{term}.{given_up}", "the restore can be undone"
+        hub.train(4)
+        assert all("already restored" in hub.restore(number, name) for number in range(2))
+
+
+@pytest.mark.release
+def test_a_damaged_store_copies_the_run_from_its_peer(tmp_path):
+    with contextlib.ExitStack() as stack:
+        hub = Hub(stack, tmp_path)
+        hub.start_redis()
+        leader = hub.start(LEADER)
+        hub.train(4)
+        standby = hub.start(STANDBY)
+        leader.wait_until(lambda: "is in sync" in leader.output(), "a standby")
+        hub.train(4)
+        standby.kill()
+        leader.kill()
+        _, published = hub.newest(STANDBY)
+        for path in hub.store(LEADER).glob("group-000/log/*.checkpoint"):
+            path.write_bytes(path.read_bytes()[:-1])
+
+        damaged, standby = hub.start(LEADER), hub.start(STANDBY)
+        standby.wait_until(lambda: "is in sync" in standby.output(), "the mended store")
+        assert "copies the run from a peer" in damaged.output()
+        assert load_published(new_model(), hub.store(LEADER)) == published

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import re
 import shlex
@@ -11,18 +12,25 @@ import threading
 import pytest
 from click.testing import CliRunner
 
+from benchmarks.harness.polling import until
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.security.credentials import PLAINTEXT
+from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage.snapshots import SnapshotName
 from decoupled_diloco.values.urls import Url
 from diloco_fleet.local.restore import list_snapshots
 from learner_client import load_published
 from synchronizer_server.cli import cli
-from synchronizer_server.node import restore
+from synchronizer_server.core.election import TERM_GAP
+from synchronizer_server.node import restore, standby_snapshots
 from synchronizer_server.node.branch import branch_stores, parent_snapshot
+from synchronizer_server.runner import ThreadRunner
 from synchronizer_server.store import DiskStore
 from synchronizer_server.store.base import Manifest
+from synchronizer_server.store.identity import StoreIdentity
 from synchronizer_server.store.remote_snapshots import RemoteSnapshots
 from synchronizer_server.store.snapshots import STAGING, DiskSnapshots
+from synchronizer_server.tasks import cancel
 from tests.support.learner.published_kit import StoredRun, tied_model
 from tests.support.synchronizer.store_scenario import RUN
 
@@ -177,3 +185,46 @@ def test_a_restore_keeps_the_rounds_that_it_discards_for_good(tmp_path, caplog, 
     assert load_published(tied_model(), kept_in / "1.7") == 7
     assert CliRunner().invoke(cli, shlex.split(command)).exit_code == 0
     assert load_published(tied_model(), tmp_path / "store") == 7
+
+
+def test_among_peers_only_the_store_with_the_snapshot_is_restored(tmp_path, monkeypatch):
+    store = tmp_path / "store"
+    stored = StoredRun(store, tied_model())
+    with contextlib.closing(stored.store):
+        name = stored.advance(2).snapshot()
+        stored.advance(2)
+
+    async def restored_at(peer, _):
+        return {"restored": "1.2", "other": "1.3"}.get(peer, "")
+
+    def restore_with(peer, name=name):
+        return restore.restore_among_peers(store, RUN, name, None, peers=[peer], security=PLAINTEXT)
+
+    monkeypatch.setattr(restore, "_PEER_WAIT_S", 0)
+    monkeypatch.setattr(restore, "_restored_at", restored_at)
+    with pytest.raises(UsageError, match=r"there are: 1\.2"):
+        restore_with("away", SnapshotName(1, 3))
+    assert restore_with("other", SnapshotName(1, 3)) is restore_with("restored") is None
+    assert load_published(tied_model(), store) == 4
+    result = restore_with("other")
+    assert StoreIdentity(store).forced_term == result.term > TERM_GAP
+    assert result.discarded == (SnapshotName(1, 4),)
+    assert load_published(tied_model(), store) == 2
+
+
+@pytest.mark.asyncio
+async def test_a_standby_keeps_a_series_of_its_own(tmp_path, monkeypatch):
+    stored = StoredRun(tmp_path, tied_model())
+    snapshots = stored.store.snapshots
+    monkeypatch.setattr(standby_snapshots, "POLL_S", 0.001)
+    run = RunSettings(snapshot_every=3, keep_snapshots=2)
+    runner = ThreadRunner("snapshots")
+    series = standby_snapshots.keep_standby_snapshots(snapshots, stored.store.cut, run, runner)
+    task = asyncio.ensure_future(series)
+    for steps in ([3], [3, 6], [6, 9]):
+        stored.advance(3)
+        await until(lambda x=steps: [m.name.global_step for m in snapshots.complete()] == x)
+    await cancel(task)
+    runner.close()
+    stored.store.close()
+    assert load_published(tied_model(), tmp_path / "snapshots/1.6") == 6

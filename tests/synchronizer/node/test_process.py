@@ -317,7 +317,7 @@ def test_a_killed_run_resumes_completes_and_survives_damage(
         assert not trainer.joined.seed
         trainer.train(2)
         wait_for(lambda: trainer.status().snapshot.complete == "2.4")
-        versions = [v.digest for v in trainer.status().versions]
+        versions = [v.version.digest for v in trainer.status().versions]
         second.send_signal(signal.SIGTERM)
         assert second.wait() == 0
 

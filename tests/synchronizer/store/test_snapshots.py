@@ -331,6 +331,8 @@ def test_a_crash_at_any_file_operation_leaves_the_complete_ones_before_or_after(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, operation: str, after_effect: bool
 ) -> None:
     crashes = 0
+    if operation == "link":  # Only a disk that is short gets links.
+        monkeypatch.setattr(machine, "free_disk", lambda _: 1000)
     for at in range(1, 1000):
         path = tmp_path / str(at)
         store = open_disk(path)
