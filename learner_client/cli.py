@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import socket
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -78,6 +79,22 @@ def evaluate_command(config_file: Path | None, **flags: object) -> int:
         from learner_client.train.evaluator import run_evaluator
 
     return run_evaluator(settings, stop)
+
+
+@cli.command("serve-checkpoints")
+@click.argument("folder", type=click.Path(exists=True, file_okay=False, path_type=Path))
+@click.option("--key", type=click.Path(path_type=Path), help="The island's --tls-key.")
+@click.option("--insecure", is_flag=True, help="Without --key, admit every client.")
+def serve_checkpoints_command(folder: Path, key: Path | None, insecure: bool) -> None:
+    """Share a folder among the machines of an island, as --checkpoints diloco://HOST.
+
+    It listens on port 8090. Its traffic is not encrypted, like that among the island's ranks.
+    """
+    from decoupled_diloco.storage.folder_server import PORT, FolderServer
+
+    if key is None and not insecure:
+        raise click.UsageError("give the island's --key, or --insecure if the network is trusted")
+    FolderServer(("::" if socket.has_dualstack_ipv6() else "", PORT), folder, key).serve_forever()
 
 
 def _load(

@@ -36,6 +36,8 @@ CHECK_WAIT_S: Final = 5.0
 """Longest time for which `check_writable` delays a start."""
 
 _S3: Final = ("s3", "s3a")
+_SERVED: Final = "diloco"
+_SERVED_CLIENT: Final = "decoupled_diloco.storage.folder_client.FolderFileSystem"
 _PASSING_STATUSES: Final = frozenset({429, 500, 502, 503, 504})
 _MAX_ATTEMPTS: Final = 8
 _FIRST_BACKOFF_S: Final = 0.2
@@ -134,6 +136,8 @@ def require_backend(url: Url) -> None:
     try:
         import fsspec  # noqa: PLC0415 - slow to import, and needed only for URLs
 
+        if url.scheme == _SERVED and url.scheme not in fsspec.registry:
+            fsspec.register_implementation(_SERVED, _SERVED_CLIENT, clobber=True)
         fsspec.get_filesystem_class(url.scheme)
     except ImportError as error:
         remedy = "pip install s3fs" if url.scheme in _S3 else str(error)
@@ -356,8 +360,9 @@ class _FileUpload:
         self._filesystem.mv(self._temporary, self._path)
 
     def discard(self) -> None:
-        with contextlib.closing(self._file):
-            self._filesystem.rm_file(self._temporary)
+        with contextlib.suppress(OSError):
+            self._file.close()  # First, because it may still write its last block.
+        self._filesystem.rm_file(self._temporary)
 
 
 def remove(urls: Iterable[Url]) -> None:

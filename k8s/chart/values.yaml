@@ -78,7 +78,7 @@ learner:
 checkpoints:
   enabled: true
   # A URL such as s3://bucket/checkpoints, or a path in learner.volumeMounts. Without it, each learner
-  # gets a claim of size `storage`, and islands of several pods write no checkpoints.
+  # gets a claim of size `storage`, which a small pod serves to an island of several pods.
   location: ""
   # Two checkpoints must fit, each of 16 bytes per parameter with AdamW. If checkpoints or snapshots
   # are at a URL, the pod's /tmp gets this much room for the download.
@@ -88,7 +88,7 @@ checkpoints:
 # Snapshots of the whole fleet, which are taken periodically, at the end, and by `diloco snapshot`.
 snapshots:
   # A URL, or a path in a volume that learners and synchronizers share. Without it, a snapshot stays in
-  # the leader's store and holds no learner's state.
+  # the leader's store and holds no learner's state, so a restore begins with fresh optimizers.
   location: ""
   # The snapshot that a stopped fleet returns to, as "TERM.STEP".
   restore: ""

@@ -4,6 +4,8 @@ import json
 
 import pytest
 
+from decoupled_diloco.storage.folder_server import PORT
+from learner_client.cli import cli as learner_cli
 from learner_client.config.environment import read_environment
 from synchronizer_server.cli import restore
 from tests.support.deploy.chart import helm_template, install_notes, problems, render
@@ -58,9 +60,23 @@ def test_the_grace_period_outlasts_the_time_to_save():
     assert [*walk(learner_jobs(resources), "terminationGracePeriodSeconds")] == [210, 210]
 
 
-def test_islands_of_several_pods_need_a_shared_location():
-    assert settings(render(**ISLANDS)).checkpoints is None
-    assert "set checkpoints.location" in install_notes(**ISLANDS)
+@pytest.mark.parametrize("mode", ["none", "cert-manager"])
+def test_the_pods_of_an_island_share_its_claim_through_a_server(mode):
+    resources = render(**ISLANDS, tls={"mode": mode})
+    assert problems(resources) == []
+    assert str(settings(resources).checkpoints) == "diloco://checkpoints-$(LEARNER_INDEX)"
+    assert not [*walk(learner_jobs(resources), "claimName")]
+    server = find(resources, "Deployment", "checkpoints-1")
+    assert [*walk(server, "claimName")] == ["checkpoints-learner-1"]
+    assert [*walk(server, "secretName")] == ["learner-tls-1"] * (mode != "none")
+    assert [*walk(find(resources, "Service", "checkpoints-1"), "port")] == [PORT]
+    [container] = server["spec"]["template"]["spec"]["containers"]
+    command = learner_cli.commands[container["command"][1]]
+    given = command.make_context("", [".", *container["args"][1:]]).params
+    assert (given["insecure"], given["key"] is None) == (mode == "none",) * 2
+
+
+def test_islands_with_a_location_need_no_claim():
     resources = render(**ISLANDS, **EGRESS, checkpoints={"location": "s3://bucket/own"})
     assert str(settings(resources).checkpoints) == "s3://bucket/own"
     assert len(of_kind(resources, "PersistentVolumeClaim")) == 1, "only the evaluator's"
@@ -92,10 +108,24 @@ def test_a_restore_precedes_each_synchronizer_and_its_removal_restarts_no_learne
     given, served = restore.make_context("", container["args"]).params, environment(synchronizer)
     assert str(given.pop("store")) == served["DILOCO_STORE"]
     assert given.pop("snapshots") == served["DILOCO_SNAPSHOTS"] == "s3://bucket/run"
-    assert given.pop("branch_from") is None
+    assert (given.pop("branch_from"), given.pop("peers")) == (None, None)
     assert given == {"run_id": "run", "snapshot": "1.200", "skip_data": "10000000", "once": True}
     assert str(settings(resources).snapshots) == "s3://bucket/run"
     assert learner_jobs(resources) == learner_jobs(render(**EGRESS, snapshots=location))
+
+
+@pytest.mark.parametrize("mode", ["none", "cert-manager"])
+def test_without_a_location_the_store_that_has_the_snapshot_restores_it(mode):
+    resources = render(snapshots={"restore": "1.200"}, tls={"mode": mode})
+    assert problems(resources) == []
+    [container] = containers(resources, "restore")
+    given = restore.make_context("", container["args"]).params
+    assert (given["snapshots"], given["snapshot"], given["once"]) == (None, "1.200", True)
+    served = environment(containers(resources, "synchronizer")[0])
+    assert environment(container).items() <= served.items()
+    assert ("DILOCO_TLS_KEY" in environment(container)) == (mode != "none")
+    for peer in given["peers"].split(","):
+        assert find(resources, "Service", peer.removesuffix(":50051"))
 
 
 def test_a_branch_reads_its_parents_location_and_needs_one_of_its_own():

@@ -9,14 +9,14 @@ import pytest
 
 from tests.support.deploy import k8s_checks
 from tests.support.deploy.chart import render, with_plain_names
-from tests.support.deploy.chart_values import CASES, CERT_MANAGER, MONITORING
+from tests.support.deploy.chart_values import CASES, CERT_MANAGER, ISLANDS, MONITORING
 from tests.support.deploy.manifests import Resource, find, jobs_of, of_kind, pods
 
 pytestmark = pytest.mark.integration
 
 
 def test_every_network_policy_peer_matches_a_pod() -> None:
-    everybody = list(pods(render(synchronizer={"shards": 2})))
+    everybody = list(pods(render(synchronizer={"shards": 2}, **ISLANDS)))
     for case, values in CASES.items():
         for policy in of_kind(render(**values), "NetworkPolicy"):
             peers = [

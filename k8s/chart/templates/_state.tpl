@@ -3,14 +3,19 @@
 {{- define "diloco.snapshots" }}{{ .Values.snapshots.location }}{{ end }}
 {{- define "diloco.restore" }}{{ .Values.snapshots.restore }}{{ end }}
 
-{{/* The pods of an island would have to share their claim, which few storage classes allow. */}}
 {{- define "diloco.hasCheckpointClaims" }}
-{{- if and .Values.checkpoints.enabled (not .Values.checkpoints.location) (le (int .Values.learner.pods) 1) }}true{{ end }}
+{{- if and .Values.checkpoints.enabled (not .Values.checkpoints.location) (include "diloco.hasLearners" .) }}true{{ end }}
+{{- end }}
+
+{{/* Not empty if the claims are not mounted by the learners; see checkpoints.yaml. */}}
+{{- define "diloco.hasCheckpointServers" }}
+{{- if and (include "diloco.hasCheckpointClaims" .) (gt (int .Values.learner.pods) 1) }}true{{ end }}
 {{- end }}
 
 {{/* The folder or URL of the learners' checkpoints; empty if they write none. */}}
 {{- define "diloco.checkpoints" }}
-{{- if include "diloco.hasCheckpointClaims" . }}/var/lib/diloco/checkpoints
+{{- if include "diloco.hasCheckpointServers" . }}diloco://checkpoints-$(LEARNER_INDEX)
+{{- else if include "diloco.hasCheckpointClaims" . }}/var/lib/diloco/checkpoints
 {{- else if .Values.checkpoints.enabled }}{{ .Values.checkpoints.location }}
 {{- end }}
 {{- end }}
@@ -38,7 +43,9 @@
 {{- end }}
 {{- end }}
 
-{{/* Runs before a synchronizer. With --once, a later restart of the pod discards no rounds. */}}
+{{/* Runs before a synchronizer. With --once, a later restart of the pod discards no rounds.
+Without a location, the snapshot is in the store of the synchronizer that took it. The pod itself is
+among the peers, but does not listen yet. */}}
 {{- define "diloco.restoreContainer" -}}
 name: restore
 image: {{ include "diloco.synchronizerImage" . | quote }}
@@ -47,7 +54,11 @@ args:
   - --once
   - --store=/var/lib/diloco/state/store
   - {{ print "--run-id=" (include "diloco.settings" . | fromJson).DILOCO_RUN_ID | quote }}
-  - {{ print "--snapshots=" (include "diloco.snapshots" .) | quote }}
+  {{- with include "diloco.snapshots" . }}
+  - {{ print "--snapshots=" . | quote }}
+  {{- else }}
+  - --peers=synchronizer-0:50051,synchronizer-1:50051
+  {{- end }}
   - --snapshot={{ include "diloco.restore" . }}
   {{- with .Values.snapshots.branchFrom }}
   - {{ print "--branch-from=" . | quote }}
@@ -55,9 +66,20 @@ args:
   {{- with .Values.snapshots.skipData }}
   - --skip-data={{ ternary . (int64 .) (kindIs "string" .) }}
   {{- end }}
+{{- $asksPeers := not (include "diloco.snapshots" .) }}
+{{- if $asksPeers }}
+env:
+  - name: POD_NAME
+    valueFrom:
+      fieldRef: {fieldPath: metadata.name}
+  {{- include "diloco.tlsVariables" (list . "/etc/diloco/tls/$(POD_NAME)") | nindent 2 }}
+{{- end }}
 resources:
   {{- include "diloco.synchronizerResources" . | nindent 2 }}
 volumeMounts:
+  {{- if and $asksPeers (include "diloco.hasTls" .) }}
+  - {name: tls, mountPath: /etc/diloco/tls, readOnly: true}
+  {{- end }}
   - {name: state, mountPath: /var/lib/diloco/state}
   - {name: tmp, mountPath: /tmp}
 {{- end }}

@@ -150,7 +150,7 @@ volumeMounts:
   {{- if $v.command }}
   - {name: shm, mountPath: /dev/shm}
   {{- end }}
-  {{- if include "diloco.hasCheckpointClaims" .root }}
+  {{- if and (include "diloco.hasCheckpointClaims" .root) (not $isSpread) }}
   - {name: diloco-checkpoints, mountPath: {{ include "diloco.checkpoints" .root }}}
   {{- end }}
 {{- end }}
@@ -256,7 +256,7 @@ template:
           sources:
             {{- include "diloco.projectedCertificate" (list (print "learner-tls-" .index) .index true) | nindent 12 }}
       {{- end }}
-      {{- if include "diloco.hasCheckpointClaims" $root }}
+      {{- if and (include "diloco.hasCheckpointClaims" $root) (le (int $own.pods) 1) }}
       - name: diloco-checkpoints
         persistentVolumeClaim: {claimName: checkpoints-learner-{{ .index }}}
       {{- end }}

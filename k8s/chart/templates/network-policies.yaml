@@ -114,6 +114,20 @@ spec:
   {{- end }}
 {{- end }}
 
+{{- if include "diloco.hasCheckpointServers" . }}
+{{- $servers := include "diloco.components" (list "checkpoints") }}
+{{- include "diloco.policy" (list . "learner-to-checkpoints" $learners "Egress") }}
+  egress:
+    {{- include "diloco.rule" (list "to" $servers 8090) | nindent 4 }}
+{{- include "diloco.policy" (list . "checkpoints" $servers "Ingress") }}
+  ingress:
+    {{- include "diloco.rule" (list "from" $learners 8090) | nindent 4 }}
+    {{- if $v.learner.hostNetwork }}
+    {{- /* Only a datacenter may leave out its nodes. It has TLS, so the servers demand a token. */}}
+    {{- include "diloco.remoteRule" (list "from" ($v.networkPolicy.nodes | default (list "0.0.0.0/0" "::/0")) 8090) | nindent 4 }}
+    {{- end }}
+{{- end }}
+
 {{- if and $v.learner.hostNetwork (or (eq $v.role "all") $relay (include "diloco.hasStandby" .)) }}
 {{- include "diloco.policy" (list . "from-nodes" (include "diloco.components" (list "synchronizer" "shard" "relay")) "Ingress") }}
   # Learners on their nodes' network match no pod selector.

@@ -2,21 +2,41 @@
 
 from __future__ import annotations
 
+import os
+import socket
 import subprocess
 import sys
+import threading
 from pathlib import Path
 
+import fsspec
 import pytest
 
 from decoupled_diloco.config.loading import load_settings
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.storage import objects
+from decoupled_diloco.storage.folder_server import PIECE_BYTES, FolderServer
 from decoupled_diloco.values.urls import Url, path_or_url
 from synchronizer_server.settings import ServerSettings
 
 
-@pytest.fixture(params=["memory", "file"])
+@pytest.fixture
+def served(tmp_path, monkeypatch):
+    """A folder whose server admits the holder of one key."""
+    (key := tmp_path / "tls.key").write_text("the learner's key")
+    (tmp_path / "served").mkdir()
+    monkeypatch.setenv("DILOCO_TLS_KEY", str(key))
+    with FolderServer(("127.0.0.1", 0), tmp_path / "served", key) as server:
+        monkeypatch.setitem(fsspec.config.conf, "diloco", {"port": server.server_port})
+        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+        yield Url("diloco://127.0.0.1")
+        server.shutdown()
+
+
+@pytest.fixture(params=["memory", "file", "diloco"])
 def folder(request, tmp_path):
+    if request.param == "diloco":
+        return request.getfixturevalue("served") / "bucket"
     return Url(f"{request.param}://{tmp_path}/bucket")
 
 
@@ -91,3 +111,31 @@ def test_an_interrupted_upload_leaves_the_earlier_object(folder):
     with pytest.raises(KeyboardInterrupt):
         objects.write(folder / "a", interrupted())
     assert objects.sizes(folder) == {"a": 5}
+
+
+@pytest.mark.parametrize("num_bytes", [0, 2 * PIECE_BYTES + 5])
+def test_a_served_folder_holds_the_file_of_a_rank(served, tmp_path, num_bytes):
+    name, content = "a%2Fb.safetensors@1f.rank-1", os.urandom(num_bytes)
+    objects.write(served / name, [content])
+    assert objects.sizes(served) == {name: num_bytes}
+    assert (tmp_path / "served" / name).read_bytes() == content
+    assert b"".join(objects.read_blocks(served / name)) == objects.read(served / name) == content
+
+
+def test_a_served_folder_needs_the_key_and_shows_nothing_outside_it(served, tmp_path, monkeypatch):
+    assert objects.sizes(served / "..") == {}
+    (tmp_path / "other.key").write_text("another learner's key")
+    for key in ("", str(tmp_path / "other.key")):
+        monkeypatch.setenv("DILOCO_TLS_KEY", key)
+        with pytest.raises(UsageError) as caught:
+            objects.sizes(served)
+        assert caught.value.reason is Reason.PERMISSION_DENIED
+
+
+def test_a_folder_whose_server_is_away_is_unavailable(monkeypatch):
+    with socket.socket() as bound:
+        bound.bind(("127.0.0.1", 0))
+        monkeypatch.setitem(fsspec.config.conf, "diloco", {"port": bound.getsockname()[1]})
+        with pytest.raises(DilocoError) as caught:
+            objects.sizes(Url("diloco://127.0.0.1"))
+    assert caught.value.reason is Reason.UNAVAILABLE
