@@ -90,7 +90,7 @@ def serve(config_file: Path | None, trainer_json_file: Path | None, **flags: obj
     try:
         return _serve(settings, flags, config_file)
     except DilocoError as error:
-        if error.reason not in DAMAGE or not mend_store(settings):
+        if error.reason not in DAMAGE or not mend_store(settings, error):
             raise
     gc.collect()  # The first attempt may have loaded most of the model.
     return _serve(settings, flags, config_file)

@@ -4,7 +4,8 @@ A synchronizer with peers empties its store once a peer has the run, and then co
 goes back by itself, because its new term would displace that peer's rounds. A synchronizer without
 peers returns to the newest intact round in its store, or else to the newest intact snapshot.
 
-The damaged files are kept aside first, so that a repair from a backup remains possible.
+The damaged files are kept aside first, so that a repair from a backup remains possible. Those of
+a shard are out of reach, and are replaced.
 """
 
 from __future__ import annotations
@@ -44,8 +45,12 @@ PEER_WAIT_S: Final = 30.0
 _POLL_S: Final = 0.25
 
 
-def mend_store(settings: ServerSettings) -> bool:
+def mend_store(settings: ServerSettings, error: DilocoError | None = None) -> bool:
     """Mends the store of a synchronizer that is not running.
+
+    Args:
+        settings: the synchronizer's settings.
+        error: what has ended it. Only that shows damage in the store of a shard.
 
     Returns:
         False if the store is intact, or if nothing can take the place of the damaged files.
@@ -58,16 +63,21 @@ def mend_store(settings: ServerSettings) -> bool:
         return False
     fallback = _Fallback(settings, run_id)
     with contextlib.closing(DiskStore(settings.store, run_id)) as store:
-        if (damaged := _find_damage(store)) is None:
+        if (damaged := _find_damage(store)) is not None:
+            mend = fallback.leave_to_peer if settings.peers else fallback.spare_damaged
+            outcome = mend(store, damaged)
+        elif error is not None and _is_beyond_repair_in_shard(error, settings):
+            outcome = ""
+        else:
             return False
-        mend = fallback.leave_to_peer if settings.peers else fallback.spare_damaged
-        outcome = mend(store, damaged)
     if not outcome and not settings.peers:
         outcome = fallback.restore_snapshot()
     if outcome:
         message = (
-            f"{damaged} is damaged or missing, so {outcome}. Check that disk. The "
-            f"store's former files stay in {fallback.aside} until you delete it"
+            f"{damaged} is damaged or missing, so {outcome}. Check that disk. The store's former "
+            f"files stay in {fallback.aside} until you delete it"
+            if damaged
+            else f"{outcome}, because of this damage: {error}"
         )
         with contextlib.closing(Journal(settings.journal)) as journal:
             warnings = RunWarnings(journal, time.monotonic, lambda: paths.newest()[1])
@@ -194,6 +204,13 @@ def _find_damage(store: DiskStore) -> Path | None:
             raise
         return Path(error.details["path"])
     return None
+
+
+def _is_beyond_repair_in_shard(error: DilocoError, settings: ServerSettings) -> bool:
+    # A shard that lacks its files may only have the wrong volume. Files that were never synced may
+    # be torn by a power cut, and a restart then loses only the last rounds.
+    is_damaged = error.reason is Reason.STORE_CORRUPT and "shard" in error.details
+    return is_damaged and settings.durability != "async"
 
 
 def _run_id_in(paths: StorePaths) -> str | None:

@@ -2,16 +2,19 @@
 
 import asyncio
 import shutil
+from dataclasses import replace
 
 import pytest
 
 from benchmarks.harness.polling import until
 from decoupled_diloco.errors import DilocoError, Reason
+from synchronizer_server.node.fallback import mend_store
 from synchronizer_server.store import files
 from tests.support.synchronizer.fake_learner import DROPPED, PATIENCE_S
 from tests.support.synchronizer.shard_kit import (
     NUM_FRAGMENTS,
     Replica,
+    resumed,
     running,
     scripted,
     training,
@@ -130,6 +133,20 @@ async def test_wrong_stores_are_refused_and_lose_nothing(tmp_path, mistake, reas
         error = await failure_of(replica)
     assert (error.reason, text in error.message) == (reason, True), error
     assert sorted(store.glob("shards/*/shard-*")) == before
+
+
+async def test_a_damaged_shard_sends_the_run_back_to_its_snapshot(tmp_path):
+    async with scripted(tmp_path, 2) as fleet:
+        await fleet.snapshot()
+        digests = fleet.digests()
+        await fleet.round()
+    for path in fleet.replica.store_of(0).glob("shard-*"):
+        path.write_bytes(path.read_bytes()[:-1] + b"?")
+    async with running(tmp_path, 2, waits=False) as replica:
+        error = await failure_of(replica)
+    assert not mend_store(replace(replica.settings, store=tmp_path, durability="async"), error)
+    assert mend_store(replace(replica.settings, store=tmp_path), error)
+    assert await resumed(tmp_path, 2, 0) == digests
 
 
 async def test_shard_serves_one_synchronizer_at_a_time(tmp_path):
