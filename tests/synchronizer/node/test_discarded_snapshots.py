@@ -32,6 +32,7 @@ from synchronizer_server.store.remote_snapshots import RemoteSnapshots
 from synchronizer_server.store.snapshots import STAGING, DiskSnapshots
 from synchronizer_server.tasks import cancel
 from tests.support.learner.published_kit import StoredRun, tied_model
+from tests.support.synchronizer.shard_kit import running, scripted
 from tests.support.synchronizer.store_scenario import RUN
 
 
@@ -228,3 +229,17 @@ async def test_a_standby_keeps_a_series_of_its_own(tmp_path, monkeypatch):
     runner.close()
     stored.store.close()
     assert load_published(tied_model(), tmp_path / "snapshots/1.6") == 6
+
+
+@pytest.mark.asyncio
+@pytest.mark.integration
+async def test_an_empty_store_leaves_the_restore_to_the_peer_that_leads_it(tmp_path):
+    async with scripted(tmp_path / "peer", 1) as fleet:
+        name = (await fleet.snapshot()).complete
+    run_id = fleet.replica.run.run_id
+    restore.restore_store(tmp_path / "peer", run_id, None, name)
+    async with running(tmp_path / "peer", 1) as peer:
+        flags = f"--store={tmp_path / 'own'}", f"--run-id={run_id}", f"--snapshot={name}"
+        command = ["restore", "--once", *flags, f"--peers={fleet.replica.address},{peer.address}"]
+        result = await asyncio.to_thread(CliRunner().invoke, cli, command, catch_exceptions=False)
+    assert "will follow it" in result.output
