@@ -427,6 +427,10 @@ class Reason(StrEnum):
     """An unexpected error occurred, which is probably a bug."""
 
 
+HARMFUL = frozenset({Reason.NORM_BOUND, Reason.NON_FINITE})
+"""The refusals of a push after which its learner gives up that work."""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Handling:
     """The gRPC status, exit code and retry policy of a reason.

@@ -1415,11 +1415,16 @@ class Schedule(_message.Message):
     GLOBAL_STEP_FIELD_NUMBER: _builtins.int
     DUE_FRAGMENTS_FIELD_NUMBER: _builtins.int
     IS_LOCKSTEP_FIELD_NUMBER: _builtins.int
+    OVERWRITES_FIELD_NUMBER: _builtins.int
     global_step: _builtins.int
     """Last committed global step."""
     is_lockstep: _builtins.bool
     """True if the quorum needs every learner, so that no round can pass one by, and each step of this
     learner serves one round.
+    """
+    overwrites: _builtins.bool
+    """True if the next update of each fragment must overwrite the learner's unpushed work, because it
+    is quarantined for harm or a fragment is rolled back.
     """
     @_builtins.property
     def due_fragments(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
@@ -1431,10 +1436,11 @@ class Schedule(_message.Message):
         global_step: _builtins.int = ...,
         due_fragments: _abc.Iterable[_builtins.int] | None = ...,
         is_lockstep: _builtins.bool = ...,
+        overwrites: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["due_fragments", b"due_fragments", "global_step", b"global_step", "is_lockstep", b"is_lockstep"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["due_fragments", b"due_fragments", "global_step", b"global_step", "is_lockstep", b"is_lockstep", "overwrites", b"overwrites"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

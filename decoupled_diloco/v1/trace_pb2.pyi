@@ -221,6 +221,7 @@ class Apply(_message.Message):
     TERM_FIELD_NUMBER: _builtins.int
     GLOBAL_STEP_FIELD_NUMBER: _builtins.int
     PUSHED_STEP_FIELD_NUMBER: _builtins.int
+    KEEPS_ALL_FIELD_NUMBER: _builtins.int
     fragment: _builtins.int
     """The fragment."""
     term: _builtins.int
@@ -229,7 +230,11 @@ class Apply(_message.Message):
     """Global step that made it; 0 is the seed."""
     pushed_step: _builtins.int
     """If not 0, the fragment became (now - pushed) + published, where pushed is the copy of this
-    local step. Otherwise it was overwritten.
+    local step.
+    """
+    keeps_all: _builtins.bool
+    """If true, it became (now - base) + published, where base is the version that was applied before.
+    With neither, it was overwritten.
     """
     def __init__(
         self,
@@ -238,10 +243,11 @@ class Apply(_message.Message):
         term: _builtins.int = ...,
         global_step: _builtins.int = ...,
         pushed_step: _builtins.int = ...,
+        keeps_all: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["fragment", b"fragment", "global_step", b"global_step", "pushed_step", b"pushed_step", "term", b"term"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["fragment", b"fragment", "global_step", b"global_step", "keeps_all", b"keeps_all", "pushed_step", b"pushed_step", "term", b"term"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -346,6 +346,8 @@ class SimulatedLearner:
         self._is_training = True
         self._copied = ()
         self._retained = Retention()
+        for fragment in range(hub.run.num_fragments):
+            self._retained.on_updated(fragment)
         self.training.append((now, self._ends_at))
         if hub.tape is not None:
             gives = None if donor is None else (donor.learner_id, donor.core.local_step)
@@ -397,11 +399,13 @@ class SimulatedLearner:
             core.due.scheduled(*newest)
         while updates and updates[0][0] <= now:
             _, fragment, version = updates.popleft()
-            pushed = self._retained.merged_into(fragment, version)
-            self._retained.drop(fragment)
-            core.applied(fragment, version, pushed)
+            since = self._retained.drop(fragment)
+            if since is None and self._keeps_all(fragment):
+                since = core.stamp_of_base(fragment)
+            self._retained.on_updated(fragment)
+            core.applied(fragment, version, since)
             if tape is not None:
-                pushed_step = 0 if pushed is None else pushed.local_step
+                pushed_step = since and since.local_step
                 tape.applied(self.learner_id, core.local_step, fragment, version, pushed_step)
         self._copied = core.due.now()
         core.report(num_tokens=num_tokens, loss=None, step_s=0.0, overhead_s=0.0)
@@ -416,6 +420,10 @@ class SimulatedLearner:
             )
             self._send(reported, STEP + self.index)
         self._await_step(position + 1)
+
+    def _keeps_all(self, fragment: int) -> bool:
+        is_unpushed = self._retained.is_unpushed(fragment)
+        return self._hub.run.keeps_delayed_steps and is_unpushed
 
     # -- messages from the synchronizer ----------------------------------------------------------
 
@@ -438,12 +446,15 @@ class SimulatedLearner:
         """Records that the synchronizer accepted a push."""
         stamp = self._pushes.pop(key.global_step)
         self.core.accepted(stamp)
-        term = self.core.term
-        self._retained.on_accepted(key.fragment, stamp, term=term, global_step=key.global_step)
 
     def drop(self, key: ev.PushKey) -> None:
         """Cancels a rejected push. If no other push is in flight, the link is free at once."""
-        if self._pushes.pop(key.global_step, None) is not None and not self._pushes:
+        if (stamp := self._pushes.pop(key.global_step, None)) is None:
+            return
+        if self.core.is_on_base(stamp):
+            self._retained.drop(key.fragment)
+            self._retained.on_dropped(key.fragment)
+        if not self._pushes:
             self._bulk_up.free_at = self._kernel.now
 
     def credit(self, global_step: int, x: ContributionRecord) -> None:
@@ -477,8 +488,8 @@ class SimulatedLearner:
         stamp = self._pushes[step] = answer.stamp
         if (run := self._hub.run).keeps_delayed_steps:
             self._retained.drop(fragment)
-            if len(self._retained) < most_retained(run.overlap, core.due.span):
-                self._retained.add(fragment, stamp, term=pull.term, global_step=step)
+            has_room = len(self._retained) < most_retained(run.overlap, core.due.span)
+            self._retained.on_pushed(fragment, stamp if has_room else None)
         self._staleness[step] = step - core.global_step
         key = ev.PushKey(name, incarnation, step, fragment)
         counters = answer.counters

@@ -365,27 +365,12 @@ class _Rounds:
         _require(has_copy == may_have_copy, "a pull may find no copy")
         return np.asarray(has_copy), np.minimum(before, after).astype(np.int64)
 
-    def _previous_pushes(
-        self,
-        rounds: Integers,
-        local_step: Integers,
-        has_copy: NDArray[np.bool_],
-        has_trained: NDArray[np.bool_],
-    ) -> Integers:
-        """Returns the local step of the push into each pulled round's base, or 0 without one.
-
-        A learner that keeps its delayed steps has work for a round if it has trained since the
-        update, or if it has pushed into the fragment's previous round.
-        """
+    def _previous_pushes(self, rounds: Integers, copied_at: Integers) -> Integers:
+        """Returns the local step of the fragment's newest push before each pulled round, or 0."""
         period = self._run.num_fragments
-        num_syncs = len(self._asked) // period + 2
-        steps = np.zeros((2, num_syncs * period), dtype=np.int64)
-        steps[:, rounds + period] = local_step * has_copy, has_copy & has_trained
-        copied, begins = steps.reshape(2, num_syncs, period)
-        sync = np.arange(num_syncs)[:, None]
-        last_begin = np.maximum.accumulate(sync * (begins > 0))
-        last_gap = np.maximum.accumulate(sync * (copied == 0))
-        return np.asarray((copied * (last_begin > last_gap)).ravel()[rounds])
+        steps = np.zeros((len(self._asked) // period + 2) * period, dtype=np.int64)
+        steps[rounds + period] = copied_at
+        return np.asarray(np.maximum.accumulate(steps.reshape(-1, period)).ravel()[rounds])
 
     def _check_retention(
         self, ends: Floats, rounds: Integers, local_step: Integers, spans: Integers
@@ -418,8 +403,7 @@ class _Rounds:
         has_copy, spans = self._has_copy(index, timeline, rounds + 1, copied_at)
         origin = applied_at
         if run.keeps_delayed_steps:
-            pushed_at = self._previous_pushes(rounds, local_step, has_copy, local_step > origin)
-            origin = np.where(pushed_at > 0, pushed_at, origin)
+            origin = self._previous_pushes(rounds, local_step * has_copy)
         is_ready = has_copy & (local_step > origin)
         if run.keeps_delayed_steps:
             self._check_retention(ends, rounds[is_ready], local_step[is_ready], spans[is_ready])

@@ -119,8 +119,12 @@ class LocalHost:
         parameters = process.trainee.parameters
         fragment = self._layout.fragments[apply.fragment]
         pushed = process.pushed.pop(apply.fragment, {})
+        base = process.bases[apply.fragment]
         process.bases[apply.fragment] = published
-        if apply.pushed_step:
+        if apply.keeps_all:
+            since = parameters.local_view_of(fragment, base)
+            write_keeping_steps(parameters, fragment, published, since)
+        elif apply.pushed_step:
             write_keeping_steps(parameters, fragment, published, pushed[apply.pushed_step])
         else:
             parameters.write_fragment(fragment, published)

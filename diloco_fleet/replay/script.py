@@ -8,7 +8,7 @@ not trained.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from typing import NamedTuple
@@ -174,8 +174,20 @@ def _keeping_updates(traces: dict[ProcessId, Known]) -> dict[tuple[ProcessId, in
         (process_id, x.local_step, Name(x.apply.fragment, x.apply.term, x.apply.global_step)): count
         for process_id, known in traces.items()
         for count, x in enumerate(known.entries, start=1)
-        if x.apply.pushed_step
+        if x.apply.pushed_step or x.apply.keeps_all
     }
+
+
+def _subtracted_copies(process_id: ProcessId, known: Known) -> Iterator[Copy]:
+    """Yields the pushes on which a process's updates build. Some are in no round."""
+    last_updates: dict[int, tuple[int, int]] = {}
+    for count, entry in enumerate(known.entries, start=1):
+        if entry.HasField("apply"):
+            fragment = entry.apply.fragment
+            updated_at, after = last_updates.get(fragment, (0, 0))
+            if step := entry.apply.pushed_step:
+                yield Copy(process_id, Kind.PUSH, step, fragment, after * (updated_at == step))
+            last_updates[fragment] = entry.local_step, count
 
 
 def _origin_of(process_id: ProcessId, begin: Begin) -> Copy | None:
@@ -217,6 +229,8 @@ class _Writer:
             if is_new and (origin := _origin_of(process_id, traces[process_id].entries[0].begin)):
                 self._origins[process_id] = origin
                 copies.append(origin)
+            if is_new:
+                self._wanted[process_id].update(_subtracted_copies(process_id, traces[process_id]))
             self._wanted[process_id].add(copy)
 
     def write(self) -> Script:
@@ -368,7 +382,7 @@ class _Writer:
             if applied.pushed_step not in {0, *cursor.pushed.pop(name.fragment, ())}:
                 raise self._refusal(
                     f"{process_id} builds on its push of local step {applied.pushed_step}, which "
-                    "no round has merged"
+                    "it has not made"
                 )
             cursor.held[name.fragment] = name
             cursor.newest = max(cursor.newest, (name.term, name.global_step))

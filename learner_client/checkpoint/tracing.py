@@ -100,13 +100,14 @@ class Tracer:
         with self._lock:
             self._trace.local_step += 1
 
-    def applied(self, fragment: int, version: Version, pushed_step: int = 0) -> None:
-        """Records an update of the model, which kept the steps after a positive ``pushed_step``."""
+    def applied(self, fragment: int, version: Version, pushed_step: int | None = None) -> None:
+        """Records an update that kept the steps after a push; with 0 all, and with None none."""
         apply = pb.Apply(
             fragment=fragment,
             term=version.term,
             global_step=version.global_step,
             pushed_step=pushed_step,
+            keeps_all=pushed_step == 0,
         )
         self._note(pb.TraceEntry(apply=apply))
 

@@ -390,9 +390,17 @@ class LearnerCore:
         application = self._applications[fragment]
         return Stamp(fragment, base, application, self._local_step, self.counters.totals)
 
+    def stamp_of_base(self, fragment: int) -> Stamp:
+        """Returns a stamp for where a fragment's unpushed work begins, with the local step 0."""
+        return replace(self.stamp(fragment), local_step=0, totals=self.counters.origins[fragment])
+
+    def is_on_base(self, stamp: Stamp) -> bool:
+        """Whether no update has been applied to a fragment since it was copied."""
+        return stamp.application == self._applications[stamp.fragment]
+
     def copied(self, stamp: Stamp) -> None:
         """Records that a copy is complete and may be pushed."""
-        assert stamp.application == self._applications[stamp.fragment], stamp
+        assert self.is_on_base(stamp), stamp
         self._stamps[stamp.fragment] = stamp
 
     def forget(self, fragment: int) -> None:

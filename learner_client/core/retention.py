@@ -1,60 +1,63 @@
-"""Decides which updates keep the steps that a learner has trained since its push.
+"""Decides which of a learner's steps an update keeps.
 
-Such an update makes the fragment ``(now - pushed) + published``. No step can reach the model twice,
-because ``pushed`` is always the newest copy of the fragment that has left the learner, and no
-update or reset has been written since it was made.
+Work stays with its learner until it has left in a push. An update therefore makes the fragment
+``(now - reference) + published``:
+
+- If no push has left since the last update, or the leader has dropped them all, the reference is
+  the published copy that was written last. All the work then goes into the next push.
+- Otherwise it is the newest copy that has left. A push whose answer is lost counts as merged, so no
+  step can reach the model twice.
+
+Without a reference, the update overwrites the fragment.
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import Generic, TypeVar
-
-from decoupled_diloco.values.versions import Version
 
 T = TypeVar("T")
 
 
-@dataclass(slots=True)
-class _Retained(Generic[T]):
-    copy: T
-    term: int
-    global_step: int
-    is_accepted: bool = False
-
-
 class Retention(Generic[T]):
-    """The pushed copies that wait for their updates, at most one per fragment. Not thread-safe."""
+    """The pushes since each fragment's last update, and the newest one's copy. Not thread-safe."""
 
     def __init__(self) -> None:
-        self._retained: dict[int, _Retained[T]] = {}
+        self._copies: dict[int, T] = {}
+        self._num_open: dict[int, int] = {}
+        """By fragment, the pushes that may be merged. It lacks those whose past is unknown."""
 
     def __len__(self) -> int:
-        return len(self._retained)
+        return len(self._copies)
 
-    def add(self, fragment: int, copy: T, *, term: int, global_step: int) -> None:
-        """Retains the copy that answers a round's pull."""
-        assert fragment not in self._retained, "every pull first drops the earlier copy"
-        self._retained[fragment] = _Retained(copy, term, global_step)
+    def on_pushed(self, fragment: int, copy: T | None) -> None:
+        """Records that a push leaves. ``copy`` is None if it is not retained."""
+        assert fragment not in self._copies, "every pull first drops the earlier copy"
+        if copy is not None:
+            self._copies[fragment] = copy
+        if fragment in self._num_open:
+            self._num_open[fragment] += 1
 
-    def on_accepted(self, fragment: int, copy: T, *, term: int, global_step: int) -> None:
-        """Records that a round has accepted exactly this copy."""
-        retained = self._of_round(fragment, term, global_step)
-        if retained is not None and retained.copy is copy:
-            retained.is_accepted = True
+    def on_dropped(self, fragment: int) -> None:
+        """Records that no round merges one of the pushes since the fragment's last update."""
+        if fragment in self._num_open:
+            self._num_open[fragment] -= 1
 
-    def merged_into(self, fragment: int, version: Version) -> T | None:
-        """Returns the retained copy if the round that made a version is known to have merged it."""
-        retained = self._of_round(fragment, version.term, version.global_step)
-        return retained.copy if retained is not None and retained.is_accepted else None
+    def on_updated(self, fragment: int) -> None:
+        """Records that an update was written."""
+        self._num_open[fragment] = 0
+
+    def distrust(self, fragment: int) -> None:
+        """Lets the fragment's next update keep no work that precedes the retained copy."""
+        self._num_open.pop(fragment, None)
+
+    def is_unpushed(self, fragment: int) -> bool:
+        """Whether all work since the fragment's last update is known to be unmerged."""
+        return self._num_open.get(fragment) == 0
+
+    def copy_of(self, fragment: int) -> T | None:
+        """Returns a fragment's retained copy."""
+        return self._copies.get(fragment)
 
     def drop(self, fragment: int) -> T | None:
         """Forgets a fragment's copy, and returns it."""
-        retained = self._retained.pop(fragment, None)
-        return None if retained is None else retained.copy
-
-    def _of_round(self, fragment: int, term: int, global_step: int) -> _Retained[T] | None:
-        retained = self._retained.get(fragment)
-        if retained is None or (retained.term, retained.global_step) != (term, global_step):
-            return None
-        return retained
+        return self._copies.pop(fragment, None)

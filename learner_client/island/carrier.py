@@ -195,6 +195,10 @@ class IslandCarrier(Carrier[PublishedHandle, Capture, ResidualHandle]):
         """
         self._mover.write(fragment, published, pushed)
 
+    def rebase(self, fragment: Fragment, published: PublishedHandle, base: PublishedHandle) -> None:
+        """Like `write`, but keeps all steps since ``base``. It waits for the other ranks."""
+        self._mover.write(fragment, published, base)
+
     def stage_pushed(self, fragment: Fragment, published: PublishedHandle, pushed: Capture) -> None:
         """Prepares ``pushed`` on all ranks in the background, so that `write` need not wait."""
         self._mover.stage_pushed(fragment, published, pushed)

@@ -128,7 +128,7 @@ class FragmentExchange:
         self._ranges: dict[int, tuple[Range, ...]] = {}
         self.pieces: dict[int, Sequence[Piece]] = {}
         # Registers the methods that rank 0 may run as jobs.
-        calls.jobs.add(self.plan, self.spread, self.add_pushed)
+        calls.jobs.add(self.plan, self.spread, self.add_pushed, self.add_base)
 
     def parts(self, fragment: int, num_shards: int) -> tuple[Part, ...]:
         """Returns the parts of all ranks, for a fragment that `plan` has described."""
@@ -302,6 +302,17 @@ class FragmentExchange:
             flat = host_vector(len(staged.vector))
             pack([blocks[key] for key in keys_of(plan.routing.writes)], flat)
         self._shares[number] = staged._replace(pushed=self._device_io.pin(flat))
+
+    def add_base(self, call: Call, fragment: int, base: int, number: int) -> None:
+        """Like `add_pushed`, but `write` then subtracts the earlier published copy ``base``."""
+        plan = self._plans[fragment]
+        staged = self._shares[number]
+        vector = self.round_like_model(call, fragment, self._shares[base])
+        if isinstance(staged, _OnHost):
+            self._shares[number] = staged._replace(pushed=self._spread_blocks(call, plan, vector))
+        else:
+            flat = transfers.spread(call, self._rank, plan.routing, vector)
+            self._shares[number] = staged._replace(pushed=self._device_io.pin(flat))
 
     def _collect_pushed_blocks(
         self, call: Call, plan: _Plan, number: int

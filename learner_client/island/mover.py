@@ -93,9 +93,12 @@ class FragmentMover:
             self._staged[fragment.index] = staged._replace(pushed=pushed)
 
     def write(
-        self, fragment: Fragment, published: PublishedHandle, pushed: Capture | None = None
+        self,
+        fragment: Fragment,
+        published: PublishedHandle,
+        since: Capture | PublishedHandle | None = None,
     ) -> None:
-        """Has all ranks write ``published``, or ``(now - pushed) + published``, into the model.
+        """Has all ranks write ``published``, or ``(now - since) + published``, into the model.
 
         They first exchange whatever was not staged. Call it inside `Ranks.on_root`.
         """
@@ -107,10 +110,13 @@ class FragmentMover:
             self._calls.run(
                 self._exchange.spread, index, number_of(published), number_of(staged.blocks)
             )
-        if pushed is not None and staged.pushed is not pushed:
-            self._add_pushed(index, pushed, staged.blocks)
+        if isinstance(since, PublishedHandle):
+            add_base = self._exchange.add_base
+            self._calls.run(add_base, index, number_of(since), number_of(staged.blocks))
+        elif since is not None and staged.pushed is not since:
+            self._add_pushed(index, since, staged.blocks)
         self._ranks.run(
-            self._exchange.write, index, number_of(staged.blocks), keeps_steps=pushed is not None
+            self._exchange.write, index, number_of(staged.blocks), keeps_steps=since is not None
         )
 
     def _add_pushed(self, fragment: int, pushed: Capture, blocks: Handle) -> None:

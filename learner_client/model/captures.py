@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from typing import NamedTuple
 
 import torch
 
@@ -43,6 +44,18 @@ class HostCapture(Capture):
     buffer: torch.Tensor
     vector: torch.Tensor
     wait: Callable[[], None] | None = None
+
+
+class Kept(NamedTuple):
+    """The work that an update keeps: whatever has changed since the ``reference``.
+
+    Attributes:
+        since: the reference's stamp. Its local step is 0 for a published copy.
+        reference: a pushed copy, or the published copy that was written last.
+    """
+
+    since: Stamp
+    reference: Capture | Published
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

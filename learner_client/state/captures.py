@@ -86,9 +86,9 @@ class CaptureStore:
         # would reach the model both through the round and as a kept step.
         self.drop_retained(pull.fragment)
         is_after_reset = capture.stamp.local_step > self._overwritten_at_step
-        if len(self.retained) < most_retained and capture.may_be_kept and is_after_reset:
-            capture.num_readers += 1  # Keeps its buffer from being reused.
-            self.retained.add(pull.fragment, capture, term=pull.term, global_step=pull.global_step)
+        is_retained = len(self.retained) < most_retained and capture.may_be_kept and is_after_reset
+        capture.num_readers += is_retained  # Keeps its buffer from being reused.
+        self.retained.on_pushed(pull.fragment, capture if is_retained else None)
         return capture
 
     def release(self, capture: Capture) -> None:

@@ -13,8 +13,7 @@ A fragment passes through it as follows:
 - An update waits here until the next boundary writes it into the model.
 
 A capture and its base must belong together, so applying an update drops the fragment's capture. If
-the run *keeps steps*, a pushed capture is retained until its update, which then writes
-``(now - pushed) + published``.
+the run *keeps steps*, the update leaves the learner its unpushed work; see `retention`.
 
 ``core`` keeps the counters and versions. ``trace`` logs the steps and updates for a replay, and
 counts a step under the same lock as ``core``. ``connection`` is the learner's state in the run.
@@ -42,7 +41,7 @@ from learner_client.core.learner_core import (
 )
 from learner_client.core.reports import Signals, StepReport
 from learner_client.data.leases.values import LeaseProgress
-from learner_client.model.captures import Capture, PushWork
+from learner_client.model.captures import Capture, Kept, PushWork
 from learner_client.model.handles import Published
 from learner_client.state.captures import CaptureStore
 from learner_client.state.connection import SharedConnection
@@ -124,17 +123,10 @@ class Exchange:
         with self._lock:
             return dict(self._bases)
 
-    def merged_copy(self, fragment: int, version: Version) -> Capture | None:
-        """Returns the pushed capture if this update keeps the steps since the push, or else None.
-
-        The capture stays intact until the training thread makes its next captures.
-        """
+    def pushed_copy(self, fragment: int) -> Capture | None:
+        """Returns the capture that the fragment's next update will probably subtract."""
         with self._lock:
-            pushed = self._captures.retained.merged_into(fragment, version)
-        # No push follows the run's last round, so there is nothing to keep the steps for.
-        if pushed is None or 0 < self.run_progress.last_step <= version.global_step:
-            return None
-        return pushed
+            return self._captures.retained.copy_of(fragment)
 
     # -- background thread -----------------------------------------------------------------
 
@@ -157,6 +149,9 @@ class Exchange:
             # A restored learner may need no update, and then learns the run's tokens only here.
             if self.grant is None:
                 self._run_tokens = grant.num_tokens
+            elif self.grant.origin.is_discarded_by(grant.origin):
+                self._distrust_all()
+                self._captures.on_model_overwritten()
             self._final_global_step = grant.global_step if grant.is_final else 0
             self.grant = grant
             self.core.joined(
@@ -245,16 +240,23 @@ class Exchange:
             elif outcome == Reason.NON_FINITE:
                 self.non_finite_step = max(self.non_finite_step, stamp.local_step)
 
-    def on_push_merged(self, work: PushWork) -> None:
-        """Records that a round has accepted this capture, so that its update may keep steps.
-
-        Do not call it for a duplicate, because the round may have merged an earlier capture.
-        """
-        pull = work.answer.pull
+    def on_push_rejected(self, work: PushWork, *, is_harmful: bool) -> None:
+        """Records that no round merges a push. The next update keeps its work, unless harmful."""
+        stamp = work.answer.stamp
         with self._lock:
-            self._captures.retained.on_accepted(
-                pull.fragment, work.capture, term=pull.term, global_step=pull.global_step
-            )
+            if not self.core.is_on_base(stamp):
+                return  # An update has come since, and has taken the push for merged.
+            retained = self._captures.retained
+            if retained.copy_of(stamp.fragment) is work.capture:
+                self._captures.drop_retained(stamp.fragment)
+            retained.on_dropped(stamp.fragment)
+            if is_harmful:
+                retained.distrust(stamp.fragment)
+
+    def distrust_work(self) -> None:
+        """Lets each fragment's next update overwrite the work that no push has delivered."""
+        with self._lock:
+            self._distrust_all()
 
     def take_report(self) -> StepReport | None:
         """Takes the pending report."""
@@ -296,20 +298,40 @@ class Exchange:
         with self._update_offered:
             self._update_offered.wait_for(lambda: len(self._pending), timeout_s)
 
-    def on_update_applied(self, update: Update, pushed: Stamp | None = None) -> None:
+    def begin_update(self, update: Update) -> Kept | None:
+        """Returns the work that an update keeps, or None if it overwrites the fragment.
+
+        A capture in the result stays intact until the training thread makes its next captures.
+        """
+        fragment = update.fragment
+        with self._lock:
+            core = self.core
+            # A push from the old base must not leave now, or its steps would also be kept.
+            self._captures.drop(fragment)
+            base = self._bases.get(fragment)
+            # No push follows the run's last round, so there is nothing to keep the steps for.
+            is_last = 0 < self.run_progress.last_step <= update.version.global_step
+            if base is None or is_last or self._is_void or not self._keeps_steps:
+                return None
+            if (pushed := self._captures.retained.copy_of(fragment)) is not None:
+                return Kept(pushed.stamp, pushed)
+            if self._captures.retained.is_unpushed(fragment) and core.counters.is_trained(fragment):
+                return Kept(core.stamp_of_base(fragment), base)
+            return None
+
+    def on_update_applied(self, update: Update, since: Stamp | None = None) -> None:
         """Records that an update was written into the model, and makes it the fragment's base.
 
-        ``pushed`` is the stamp of the pushed capture if the update kept the steps since that push,
-        and None if it overwrote them.
+        ``since`` is the `Kept.since` of the update, and None if it has overwritten the fragment.
         """
-        self.trace.applied(update.fragment, update.version, pushed.local_step if pushed else 0)
+        self.trace.applied(update.fragment, update.version, since and since.local_step)
         with self._lock:
             self.counts.num_applied += 1
             self._run_tokens = update.num_tokens
-            self._captures.drop(update.fragment)
             self._captures.drop_retained(update.fragment)
+            self._captures.retained.on_updated(update.fragment)
             self._bases[update.fragment] = update.vector
-            self.core.applied(update.fragment, update.version, pushed)
+            self.core.applied(update.fragment, update.version, since)
             self._renew_progress()
 
     def on_model_overwritten(self) -> None:
@@ -331,7 +353,7 @@ class Exchange:
         """
         with self._lock:
             core = self.core
-            keeps_steps = self.grant is not None and self.grant.settings.keeps_delayed_steps
+            keeps_steps = self._keeps_steps
             is_withheld = core.local_step == self._withheld_step
             due = () if is_withheld else core.to_copy(keeps_steps=keeps_steps)
             self._captures.drop_all(but=core.due.now())
@@ -424,9 +446,17 @@ class Exchange:
 
     # -- under the lock --------------------------------------------------------------------
 
+    @property
+    def _keeps_steps(self) -> bool:
+        return self.grant is not None and self.grant.settings.keeps_delayed_steps
+
+    def _distrust_all(self) -> None:
+        for fragment in self._bases:
+            self._captures.retained.distrust(fragment)
+
     def _most_retained(self) -> int:
         """Returns how many pushed captures may wait for their updates."""
-        if self.grant is None or not self.grant.settings.keeps_delayed_steps:
+        if self.grant is None or not self._keeps_steps:
             return 0
         # It grows with the rounds in flight, and with those that one step of this learner serves.
         return most_retained(self.grant.settings.overlap, self.core.due.span)

@@ -94,6 +94,9 @@ class ModelAccess(Protocol):
     def write(self, fragment: Fragment, published: Published, pushed: Capture | None, /) -> None:
         """Writes a published copy into the model, plus what has changed since ``pushed``."""
 
+    def rebase(self, fragment: Fragment, published: Published, base: Published, /) -> None:
+        """Writes a published copy into the model, plus what has changed since ``base``."""
+
     def capture(self, fragment: Fragment, capture: Capture, /) -> None:
         """Copies a fragment out of the model."""
 
@@ -198,10 +201,13 @@ class Boundary:
         self._buffers.check()
         for update in updates:
             fragment = self._layout().fragments[update.fragment]
-            pushed = self._exchange.merged_copy(update.fragment, update.version)
-            self._model.write(fragment, update.vector, pushed)
+            since, reference = self._exchange.begin_update(update) or (None, None)
+            if reference is None or isinstance(reference, Capture):
+                self._model.write(fragment, update.vector, reference)
+            else:
+                self._model.rebase(fragment, update.vector, reference)
             self._snapshots.applied(update.version)
-            self._exchange.on_update_applied(update, None if pushed is None else pushed.stamp)
+            self._exchange.on_update_applied(update, since)
 
     def copy_due(self) -> None:
         """Copies the fragments that the synchronizer will pull next."""

@@ -130,6 +130,9 @@ class Carrier(Protocol[P, C_contra, R_contra]):
         With ``pushed``, the fragment becomes ``(now - pushed) + published``, computed in fp32.
         """
 
+    def rebase(self, fragment: Fragment, published: P, base: P) -> None:
+        """Like `write`, but keeps all that has changed since the published copy ``base``."""
+
     def stage_pushed(self, fragment: Fragment, published: P, pushed: C_contra) -> None:
         """Prepares ``pushed`` for `write` in the background, for example by pinning its memory.
 
@@ -214,15 +217,23 @@ class ProcessCarrier(Carrier[torch.Tensor, HostCapture, Floats]):
         self, fragment: Fragment, published: torch.Tensor, pushed: HostCapture | None = None
     ) -> None:
         """See `Carrier`. ``pushed`` is complete, because its push has waited for the device."""
-        parameters = self._parameters
         if pushed is None:
-            parameters.write_fragment(fragment, published)
-        elif _keeps_steps_in_place(parameters):
-            parameters.keep_steps_on_devices(fragment, published, pushed.vector)
-        elif self._keeping is not None:
-            self._keeping.write_keeping_steps(fragment, published, pushed.vector)
+            self._parameters.write_fragment(fragment, published)
         else:
-            write_keeping_steps(parameters, fragment, published, pushed.vector)
+            self._keep_steps(fragment, published, pushed.vector)
+
+    def rebase(self, fragment: Fragment, published: torch.Tensor, base: torch.Tensor) -> None:
+        """See `Carrier`. The model's rounding of ``base`` is no work."""
+        self._keep_steps(fragment, published, self._parameters.local_view_of(fragment, base))
+
+    def _keep_steps(self, fragment: Fragment, published: torch.Tensor, since: torch.Tensor) -> None:
+        parameters = self._parameters
+        if _keeps_steps_in_place(parameters):
+            parameters.keep_steps_on_devices(fragment, published, since)
+        elif self._keeping is not None:
+            self._keeping.write_keeping_steps(fragment, published, since)
+        else:
+            write_keeping_steps(parameters, fragment, published, since)
 
     def stage_pushed(
         self, fragment: Fragment, published: torch.Tensor, pushed: HostCapture

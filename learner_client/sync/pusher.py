@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from decoupled_diloco.codecs import CHUNK_BYTES, agreed_chunk_bytes, codec_in_force
-from decoupled_diloco.errors import DilocoError, Reason, reason_of
+from decoupled_diloco.errors import HARMFUL, DilocoError, Reason, reason_of
 from decoupled_diloco.layout.in_flight import most_pushes
 from decoupled_diloco.rpc.wire import incarnation_to, version_to
 from decoupled_diloco.v1 import synchronizer_pb2, types_pb2
@@ -287,11 +287,11 @@ class Pusher:
         outcome = "ACCEPTED" if accepted else str(reason_of(response.reason))
         self._record_result(work.answer.stamp, accepted=accepted, outcome=outcome)
         if not accepted:
+            self._link.exchange.on_push_rejected(work, is_harmful=outcome in HARMFUL)
             self._on_rejected(header, response)
             return
         if response.reason == Reason.DUPLICATE:
             return  # The round pulled twice, and may have merged the earlier capture.
-        self._link.exchange.on_push_merged(work)
         if next_residual is not None:
             self._feedback.keep(
                 pull.fragment, term=pull.term, global_step=pull.global_step, residual=next_residual

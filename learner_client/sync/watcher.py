@@ -434,7 +434,7 @@ class Watcher:
         def prepare() -> Published:
             published = apply()
             # An update that keeps the steps since a push also needs the copy that was pushed.
-            if (pushed := exchange.merged_copy(index, result)) is not None:
+            if (pushed := exchange.pushed_copy(index)) is not None:
                 assert exchange.layout is not None, "joined"
                 fragment = exchange.layout.fragments[index]
                 self._link.carrier.stage_pushed(fragment, published, pushed)

@@ -404,6 +404,8 @@ class Worker:
         self._exchange.on_schedule(
             schedule.global_step, tuple(schedule.due_fragments), is_lockstep=schedule.is_lockstep
         )
+        if schedule.overwrites:
+            self._exchange.distrust_work()
         pusher.on_committed(schedule.global_step)
 
     def _on_pull(self, message: synchronizer_pb2.Pull, grant: Grant, pusher: Pusher) -> None:

@@ -6,10 +6,11 @@ An inner step trains every fragment. In each fragment, the step ends up in one o
 - *overwritten*: the step ran between a push and its update, within the delay that ``overlap``
   allows. This is the normal cost of never waiting. A learner that keeps its delayed steps avoids
   the cost: each of its pushes begins where the previous push ended.
-- *discarded*: it was lost to a longer delay, a missed round or a crash.
+- *discarded*: it was lost to a crash or a refusal, or under ``classic`` to a missed round.
 
 Each round *settles* the learners' work on its fragment, which means that it assigns these states.
-Later work is pending. The account needs only step reports and push headers. Learners send both to
+Later work is pending, and so is the work that a learner keeps when a round leaves it out.
+ The account needs only step reports and push headers. Learners send both to
 the leader, even if their tensors go to shards or a relay. A report costs constant time, and a round
 costs constant time per learner.
 """
@@ -17,11 +18,12 @@ costs constant time per learner.
 from __future__ import annotations
 
 import statistics
-from collections.abc import ItemsView
+from collections.abc import Callable, ItemsView
 from dataclasses import dataclass, field
 from itertools import pairwise
 from typing import Final
 
+from decoupled_diloco.errors import HARMFUL
 from decoupled_diloco.values.counts import MAX_COUNT
 from decoupled_diloco.values.versions import Incarnation
 from decoupled_diloco.values.work import Work
@@ -30,7 +32,7 @@ from synchronizer_server.core.data.records import MarkRecord
 from synchronizer_server.core.events import LearnerJoined, StepReported
 from synchronizer_server.core.pacing import Pace
 from synchronizer_server.core.records import AccountRecord, ContributionRecord
-from synchronizer_server.core.roster import Roster
+from synchronizer_server.core.roster import Learner, Roster
 from synchronizer_server.core.rounds import Round
 
 _AVERAGED_SYNCS: Final = 4
@@ -165,18 +167,35 @@ class Account:
         own.trained = _countable(own.trained + num_tokens)
         self.num_trained = _countable(self.num_trained + num_tokens)
 
-    def on_commit(self, round_: Round) -> None:
-        """Settles every learner's work on the fragment of a round whose record is due."""
+    def on_commit(self, round_: Round, is_harmful: Callable[[str], bool]) -> None:
+        """Settles the learners' work on the fragment of a round whose record is due."""
         pushes = round_.accepted
         usual_steps = statistics.median_high([x.num_steps for x in pushes.values()] or [1])
         has_leases = self._pace.settings.data_mode == "leases"
         for learner_id, own in self._learners.items():
             if (push := pushes.get(learner_id)) is not None:
                 self._credit(own, push, round_.fragment, usual_steps)
-            else:
+                if has_leases and (own.covered_since or push.incarnation) <= push.incarnation:
+                    start = push.local_step - push.num_steps
+                    own.coverage.on_merged(round_.fragment, start, push.local_step)
+                continue
+            learner = self._roster.find(learner_id)
+            assert learner is not None, "the roster forgets no learner"
+            is_kept = not is_harmful(learner_id) and self._keeps_work(learner, round_)
+            # An absent learner may never return. If it does, its next push corrects the count.
+            if not (is_kept and learner.live):
                 own.settle(round_.fragment)
-            if has_leases:
-                self._cover(learner_id, round_)
+            if has_leases and own.has_reported and not is_kept:
+                own.coverage.on_missed(
+                    round_.fragment, round_.global_step, own.local_step, learner.known_global_steps
+                )
+
+    def _keeps_work(self, learner: Learner, round_: Round) -> bool:
+        """Whether a learner that a round has left out will still have its work after the update."""
+        is_refused = round_.dropped.get(learner.learner_id) in HARMFUL
+        has_none = learner.rest is not None and round_.fragment not in learner.rest.owed
+        is_lost = round_.rolled_back or is_refused or has_none
+        return self._pace.settings.keeps_delayed_steps and not is_lost
 
     def _credit(
         self, own: LearnerAccount, push: ContributionRecord, fragment: int, usual_steps: int
@@ -201,20 +220,6 @@ class Account:
         per_sync = settings.sync_interval * push.num_tokens / usual_steps
         own.num_averaged = min(own.num_averaged + 1, _AVERAGED_SYNCS * self._pace.num_fragments)
         own.tokens_per_sync += (per_sync - own.tokens_per_sync) / own.num_averaged
-
-    def _cover(self, learner_id: str, round_: Round) -> None:
-        own = self._learners[learner_id]
-        push = round_.accepted.get(learner_id)
-        if push is not None:
-            if own.covered_since is None or push.incarnation >= own.covered_since:
-                start = push.local_step - push.num_steps
-                own.coverage.on_merged(round_.fragment, start, push.local_step)
-        elif own.has_reported:
-            learner = self._roster.find(learner_id)
-            assert learner is not None, "the roster forgets no learner"
-            own.coverage.on_missed(
-                round_.fragment, round_.global_step, own.local_step, learner.known_global_steps
-            )
 
     def restore(
         self,

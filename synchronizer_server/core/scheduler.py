@@ -103,7 +103,7 @@ class Scheduler:
         state = self.state
         # A retry after a failed write comes here again, and must not count the work twice.
         if round_.persisted_as is None:
-            state.account.on_commit(round_)
+            state.account.on_commit(round_, state.quarantine.is_held)
         if state.data is not None:
             round_.merged_data += state.data.settle(
                 lambda learner_id: state.account.of(learner_id).coverage, state.num_fragments
@@ -397,6 +397,7 @@ class Scheduler:
         round_.move(RoundInput.ROLL_BACK)
         round_.rolled_back = order.reason
         round_.grace_ended_at = now
+        self._send_schedule()  # It has the learners give up the work that builds on the damage.
         state.effects.append(
             MergeRound(
                 global_step=round_.global_step,

@@ -363,19 +363,20 @@ class Engine:
     ) -> None:
         """Sends the fleet's schedule. A slower learner gets a longer one."""
         state = self.core.state
+        is_rolling_back = bool(state.roll_backs) or any(x.rolled_back for x in state.rounds)
+        schedule = partial(pb.Schedule, global_step=global_step, overwrites=is_rolling_back)
         usual = pb.ReportResponse(
-            schedule=pb.Schedule(
-                global_step=global_step, due_fragments=due, is_lockstep=state.needs_every_learner
-            )
+            schedule=schedule(due_fragments=due, is_lockstep=state.needs_every_learner)
         )
         for stream in streams:
             learner = state.roster.find(stream.learner_id)
-            if learner is None or learner.span.planned == 1:
+            is_harmful = state.quarantine.is_held(stream.learner_id)
+            if learner is None or (learner.span.planned == 1 and not is_harmful):
                 self.send(stream, usual)
             else:
-                own = learner.span.extend(due, state.num_fragments)
-                longer = pb.Schedule(global_step=global_step, due_fragments=own)
-                self.send(stream, pb.ReportResponse(schedule=longer))
+                own = schedule(due_fragments=learner.span.extend(due, state.num_fragments))
+                own.overwrites |= is_harmful
+                self.send(stream, pb.ReportResponse(schedule=own))
 
     def _send_all(self, message: pb.ReportResponse) -> None:
         for stream in list(self.streams.values()):

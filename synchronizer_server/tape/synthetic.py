@@ -69,17 +69,18 @@ class SyntheticTape:
         local_step: int,
         fragment: int,
         version: Version,
-        pushed_step: int = 0,
+        pushed_step: int | None = None,
     ) -> None:
         """Records that the learner applied a published fragment at this local step.
 
-        A positive ``pushed_step`` is the local step of a merged push, whose later steps it kept.
+        It kept the steps after its push of ``pushed_step``; with 0 all, and with None none.
         """
         apply = Apply(
             fragment=fragment,
             term=version.term,
             global_step=version.global_step,
             pushed_step=pushed_step,
+            keeps_all=pushed_step == 0,
         )
         self._trace(learner_id).entries.add(local_step=local_step, apply=apply)
 

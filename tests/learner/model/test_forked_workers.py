@@ -75,7 +75,7 @@ def test_a_worker_holds_no_published_copy_and_no_copy_for_kept_steps(model):
         server.do(lambda: service.publish(1, 1, torch.ones(512 * 512)))
         wait_for(lambda: learner.status.num_updates > before, "the update")
         [update] = exchange.take_updates()
-        pushed = exchange.merged_copy(1, update.version)
+        pushed = exchange.pushed_copy(1)
         buffers = [*exchange.bases.values(), update.vector, pushed.vector]
         assert in_worker(lambda: resident_share(buffers)) == 0
         assert resident_share(buffers) == 1

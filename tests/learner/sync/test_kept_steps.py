@@ -1,4 +1,4 @@
-"""Which updates keep the steps since the push, against a scripted synchronizer."""
+"""Which steps an update keeps, against a scripted synchronizer."""
 
 from __future__ import annotations
 
@@ -96,23 +96,24 @@ async def test_master_weights_keep_steps_that_are_too_small_for_the_models_dtype
     [
         "classic",
         "last round",
-        "not pulled",
+        "told to",
         "refused",
         "pulled again",
-        "later round",
         "adopted after the pull",
         "adopted before the pull",
         "discarded",
     ],
 )
-async def test_an_update_overwrites_unless_it_is_known_to_hold_the_newest_push(case):
+async def test_an_update_overwrites_for_cause_or_if_a_step_could_be_merged_twice(case):
     changes = {"classic": {"recipe": "classic"}, "last round": {"total_global_steps": 1}}
     async with running(**changes.get(case, {})) as run:
         if case == "adopted before the pull":
             run.learner.adopt_published()
         if case == "refused":
             run.service.answer_pushes_with = Reason.NORM_BOUND
-        if case != "not pulled":
+        if case == "told to":
+            await run.schedule(0, 2, overwrites=True)
+        else:
             await run.pull(1)
         if case == "adopted after the pull":
             run.learner.adopt_published()
@@ -123,11 +124,65 @@ async def test_an_update_overwrites_unless_it_is_known_to_hold_the_newest_push(c
             run.service.answer_pushes_with = Reason.ALREADY_MERGED
             await run.pull(5)
         published = await run.publish(1)
-        if case == "later round":
-            published = await run.publish(5)
         run.step()
         assert torch.equal(local_vector(run.learner, 1), published)
         assert run.learner._session.exchange.core.counters.of(1).num_steps == 0
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+@pytest.mark.parametrize("is_pulled", [False, True])
+async def test_work_that_missed_rounds_goes_into_the_next_push(dtype, is_pulled):
+    async with running(dtype) as run:
+        if is_pulled:
+            run.service.answer_pushes_with = Reason.TOO_LATE
+            await run.pull(1)
+            run.service.answer_pushes_with = None
+        for global_step in (1, 5):
+            published = await run.publish(global_step)
+            await run.schedule(global_step, 1, 2 + global_step // 5)
+            run.step()
+        push = await run.pull(9)
+        assert (push.header.num_steps, push.header.base.global_step) == (3, 5)
+        assert torch.equal(push.vector, published.to(dtype).float() - local_vector(run.learner, 1))
+        assert push.vector.tolist() == pytest.approx([-0.75] * len(published), abs=0.04)
+
+
+async def test_weights_that_no_step_has_moved_stay_exact_through_a_missed_round():
+    async with running(torch.bfloat16) as run:
+        run.learner.adopt_published()
+        for global_step in (1, 5):
+            published = await run.publish(global_step)
+            run.step(0)
+        assert torch.equal(local_vector(run.learner, 1), published.bfloat16().float())
+
+
+@pytest.mark.parametrize("is_answered", [True, False])
+async def test_an_outage_after_a_push_keeps_the_later_steps_and_never_the_pushed_ones(is_answered):
+    async with running() as run:
+        run.service.hold_pushes = not is_answered
+        run.service.pull(NAME, 1, 1)
+        await until(lambda: run.learner._session.exchange.pushed_copy(1))
+        run.step()
+        await run.publish(1)
+        published = await run.publish(5)
+        run.step()
+        assert (local_vector(run.learner, 1) - published).tolist() == pytest.approx(
+            [0.5] * len(published), abs=1e-5
+        )
+        assert run.learner._session.exchange.core.counters.of(1).num_steps == 2
+
+
+async def test_a_restarted_learner_keeps_no_work_that_its_predecessor_may_have_pushed():
+    async with running() as run:
+        saved = run.learner.state_dict()
+        await run.pull(1)
+    learner = make_learner(run.service, run.model, check_updates=False)
+    learner.load_state_dict(saved)
+    async with learner:
+        later = Run(run.service, run.model, learner)
+        published = await later.publish(1)
+        later.step()
+        assert torch.equal(local_vector(learner, 1), published)
 
 
 async def test_pushes_beyond_the_bound_on_memory_are_overwritten():

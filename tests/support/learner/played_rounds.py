@@ -34,7 +34,7 @@ class Run:
         await until(lambda: self.learner.status.num_updates > before)
         return published
 
-    async def schedule(self, global_step, *due):
-        schedule = pb.Schedule(global_step=global_step, due_fragments=due)
+    async def schedule(self, global_step, *due, overwrites=False):
+        schedule = pb.Schedule(global_step=global_step, due_fragments=due, overwrites=overwrites)
         self.service.send_to(NAME, schedule=schedule)
         await until(lambda: self.learner._session.exchange.core.due.now() == due)
