@@ -14,7 +14,7 @@ import torch
 from benchmarks.harness.sites import Site
 from benchmarks.paper.fused_step import FusedTrainee
 from decoupled_diloco.codecs import get_codec
-from decoupled_diloco.errors import Reason
+from decoupled_diloco.errors import HARMFUL, Reason
 from decoupled_diloco.kernels import Sum
 from decoupled_diloco.layout import layout_in
 from decoupled_diloco.outer import FragmentState
@@ -40,13 +40,17 @@ class Member:
 
     Attributes:
         counts_from: by fragment, the local step after which the work of its next push begins.
+        bases: by fragment, the published copy that it has applied last.
         site: how it trains.
+        cut_off_at: the global step at which it lost its connection; None while it has one.
         accepted: by fragment, the local step and the weights of a push that awaits its update.
     """
 
     trainee: FusedTrainee
     counts_from: list[int]
+    bases: list[torch.Tensor]
     site: Site = field(default_factory=Site)
+    cut_off_at: int | None = None
     accepted: dict[int, tuple[int, torch.Tensor]] = field(default_factory=dict)
     local_step: int = 0
     loss: float = 0.0
@@ -74,6 +78,7 @@ class LockstepFleet:
 
     Attributes:
         is_guarded: if False, rounds are not damped and learners are not judged.
+        keeps_work: if False, an update overwrites a learner that its round has left out.
         num_damped: rounds that were damped.
         quarantined: learners that were ever quarantined.
         named: learners that were ever the subject of a warning.
@@ -82,8 +87,10 @@ class LockstepFleet:
     def __init__(self, setup: Setup, delay: int = 0) -> None:
         self.setup = setup
         self.is_guarded = True
+        self.keeps_work = True
         self._delay = delay
         self._in_flight: dict[int, int] = {}
+        self._refused: set[tuple[str, int]] = set()
         self.local_step = self.num_damped = 0
         self.quarantined: set[str] = set()
         self._warnings = _Warnings()
@@ -99,7 +106,8 @@ class LockstepFleet:
         self._tokens_per_step = setup.trainer.batch_size * setup.trainer.sequence_length
         self.members: dict[str, Member] = {}
         for shard in range(setup.run.num_learners):
-            self.members[f"learner-{shard}"] = member = Member(FusedTrainee(setup), [0] * len(seed))
+            member = Member(FusedTrainee(setup), [0] * len(seed), list(map(torch.from_numpy, seed)))
+            self.members[f"learner-{shard}"] = member
             member.trainee.follow(TraceEntry(shard=ShardPlace(shard=shard)))
         self.start_leader()
 
@@ -143,13 +151,25 @@ class LockstepFleet:
         del self.members[name]
         self._handle(ev.LearnerLeft(learner_id=name, incarnation=self._life, reason="preempted"))
 
+    def connect(self, name: str, *, is_connected: bool) -> None:
+        """Cuts a learner off, or lets it return with the updates that it has missed. Idempotent."""
+        member = self.members[name]
+        if is_connected == (member.cut_off_at is None):
+            return
+        member.cut_off_at = None if is_connected else self._schedule_step
+        event = ev.StreamOpened if is_connected else ev.StreamClosed
+        self._handle(event(learner_id=name, incarnation=self._life))
+        for fragment in range(len(self.states)) if is_connected else ():
+            self._update(name, fragment)
+
     def train(self) -> None:
         """Has every learner train for a second, unknown to the leader."""
         self.local_step += 1
         for member in self.members.values():
+            step = member.cut_off_at or self._schedule_step
             for _ in range(member.site.speed):
                 member.local_step += 1
-                member.loss = member.site.train(member.trainee, self._schedule_step)
+                member.loss = member.site.train(member.trainee, step)
         self._deliver_updates()
 
     def run_rounds(self, count: int) -> None:
@@ -157,7 +177,7 @@ class LockstepFleet:
         end = self.global_step + count
         while self.global_step < end:
             self.train()
-            for name, member in self.members.items():
+            for name, member in self._connected().items():
                 report = ev.StepReported(
                     learner_id=name,
                     incarnation=self._life,
@@ -173,24 +193,32 @@ class LockstepFleet:
     def apply(self, member: Member, fragment: int) -> None:
         """Overwrites a learner's fragment with the published copy."""
         member.accepted.pop(fragment, None)
-        self._update(member, fragment)
+        member.counts_from[fragment] = member.local_step
+        member.bases[fragment] = published = torch.from_numpy(self.states[fragment].published)
+        member.trainee.write_fragment(self._layout.fragments[fragment], published)
 
-    def _update(self, member: Member, p: int) -> None:
-        fragment = self._layout.fragments[p]
-        published = torch.from_numpy(self.states[p].published)
-        push = member.accepted.pop(p, None)
-        if push and self.setup.run.keeps_delayed_steps:
-            member.counts_from[p], pushed = push
-            write_keeping_steps(member.trainee, fragment, published, pushed)
-        else:
-            member.counts_from[p] = member.local_step
-            member.trainee.write_fragment(fragment, published)
+    def _connected(self) -> dict[str, Member]:
+        return {name: x for name, x in self.members.items() if x.cut_off_at is None}
+
+    def _update(self, name: str, p: int) -> None:
+        member = self.members[name]
+        is_harmful = self._core.state.quarantine.is_held(name) or (name, p) in self._refused
+        self._refused.discard((name, p))
+        kept = member.accepted.pop(p, None)
+        if kept is None and self.keeps_work and not is_harmful:
+            kept = member.counts_from[p], member.bases[p]
+        if kept is None or not self.setup.run.keeps_delayed_steps:
+            self.apply(member, p)
+            return
+        member.counts_from[p], since = kept
+        member.bases[p] = published = torch.from_numpy(self.states[p].published)
+        write_keeping_steps(member.trainee, self._layout.fragments[p], published, since)
 
     def _deliver_updates(self) -> None:
         for fragment in [p for p, due in self._in_flight.items() if due <= self.local_step]:
             del self._in_flight[fragment]
-            for member in self.members.values():
-                self._update(member, fragment)
+            for name in self._connected():
+                self._update(name, fragment)
 
     def published_model(self) -> Model:
         """Returns the published copy, in a model that the next call overwrites."""
@@ -227,6 +255,8 @@ class LockstepFleet:
                 member.accepted[key.fragment] = member.local_step, pushed
             case fx.AnswerPush():
                 self._staged.pop(effect.key, None)
+                if effect.reason in HARMFUL:
+                    self._refused.add((effect.key.learner_id, effect.key.fragment))
             case fx.MergeRound():
                 return [self._merge(effect.global_step, effect.fragment)]
             case fx.PersistRound():

@@ -51,14 +51,15 @@ class Site:
 
 
 @functools.cache
-def _text(kind: str) -> Array:
+def text_of(kind: str) -> Array:
+    """Returns the bytes of ``logs`` or ``prose``."""
     took = np.random.default_rng(0).integers(99, size=5000)
     logs = (f"INFO GET /api/v1/items status=200 took {x} ms\n" for x in took)
     return np.frombuffer("".join(logs if kind == "logs" else topics.values()).encode(), np.uint8)
 
 
 def _windows(kind: str, like: Array, rng: Generator) -> Array:
-    text, (count, length) = _text(kind), like.shape
+    text, (count, length) = text_of(kind), like.shape
     return text[rng.integers(len(text) - length, size=(count, 1)) + np.arange(length)]
 
 
