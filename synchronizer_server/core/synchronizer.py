@@ -291,7 +291,7 @@ class SynchronizerCore:
                 learner = self.state.roster.current(event.learner_id, event.incarnation)
                 may_open = learner is not None and not learner.lease_lost
                 if learner is not None and may_open and not learner.state.has_left:
-                    self._data.on_stream_opening(now)
+                    self._data.on_stream_opening(event.learner_id, now)
                     self.state.roster.opened(learner, now)
                     self.state.account.on_stream_opened(event.learner_id)
                     self._changed(learner, "report stream open")

@@ -1,9 +1,10 @@
 """Keeps the data leases consistent with the roster: decides who may lease, and when leases expire.
 
 While a term runs, a learner asks for leases, reports how far it has read, and may return the ends
-of some. It loses all that are unmerged when it leaves, when it has been silent for the heartbeat
-timeout, or when it holds `MAX_OPEN_LEASES`. Its incarnation is then marked ``lease_lost``, so that
-none of its work on these samples is merged after another learner has received them.
+of some. It loses all that are unmerged when it leaves, or when it holds `MAX_OPEN_LEASES`. Its
+incarnation is then marked ``lease_lost``, so that none of its work on these samples is merged after
+another learner has received them. A silent learner may still be training. After the heartbeat
+timeout, it therefore loses its leases only once they are *needed*, at the end of an epoch.
 
 A new term has a problem: a lease is granted at once, but only the next round records it. Learners
 may thus hold leases that the new leader does not know. The term therefore begins like this:
@@ -48,6 +49,8 @@ class DataDispatcher:
     state: CoreState
     _full: dict[str, Incarnation] = field(default_factory=dict)
     """The learners that have reached `MAX_OPEN_LEASES`, until `expired` returns them."""
+    _needed: set[str] = field(default_factory=set)
+    """The absent learners whose samples are all that others have left of an epoch."""
     _reconnects_until: float = 0.0
     _excused: set[str] = field(default_factory=set)
     """The absent learners that keep their leases, because all fell silent together."""
@@ -101,6 +104,8 @@ class DataDispatcher:
             )
         if lease is None and leases.is_full(learner_id, incarnation, name):
             self._full[learner_id] = incarnation
+        away = (learner.learner_id for learner in self._away())
+        self._needed.update(x for x in away if leases.sources[name].is_withheld_by(x, lease))
         self.state.effects.append(
             GrantData(learner_id=learner_id, incarnation=incarnation, lease=lease)
         )
@@ -132,8 +137,9 @@ class DataDispatcher:
             if not state.claimants:
                 state.claims_until = min(state.claims_until, now)
 
-    def on_stream_opening(self, now: float) -> None:
+    def on_stream_opening(self, learner_id: str, now: float) -> None:
         """Allows the other learners time to reconnect too, if none was live until now."""
+        self._needed.discard(learner_id)
         if not self.state.roster.live():
             self._reconnects_until = now + self.state.settings.heartbeat_timeout_s
 
@@ -198,26 +204,19 @@ class DataDispatcher:
                 yield learner
 
     def _expiry_of(self, learner: Learner, now: float) -> float:
-        """When an absent learner's leases expire; infinite while the fault may be the leader's."""
+        """When an absent learner's leases expire; infinite while no other learner needs them."""
         state = self.state
         silent_at = learner.last_seen_at + state.settings.heartbeat_timeout_s
         # Silence does not count during the claim period, while learners are still rejoining.
         until = max(silent_at, state.claims_until)
         if learner.incarnation.term < state.term:
-            return until  # It has never reached this leader, so its silence tells nothing about us.
-        if now >= until and self._have_all_fallen_silent(learner):
-            return math.inf  # The leader may be cut off, and has no use for the data anyway.
-        # When such a cut heals, one learner is back first. That must not expire the others' leases.
+            return until  # It has never reached this leader, which may not know all its leases.
+        # A learner that rests at a meeting waits for all samples, even if it asks for none.
+        is_awaited = any(other.rest is not None for other in state.roster.live())
+        if not (is_awaited or learner.learner_id in self._needed):
+            return math.inf
+        # When a cut of the leader heals, one learner is back first. The others get time to follow.
         return max(until, self._reconnects_until)
-
-    def _have_all_fallen_silent(self, learner: Learner) -> bool:
-        """Whether others fell silent together with this learner, and no learner is heard since."""
-        roster = self.state.roster
-        margin_s = self.state.settings.heartbeat_timeout_s / 2
-        if any(live.last_seen_at >= learner.last_seen_at + margin_s for live in roster.live()):
-            return False
-        others = (other for other in roster if other is not learner and not other.state.has_left)
-        return any(abs(other.last_seen_at - learner.last_seen_at) < margin_s for other in others)
 
     def why_lost(
         self,

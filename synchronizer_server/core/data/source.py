@@ -193,6 +193,24 @@ class SourceLeases:
         self._next_lease_id = max(self._next_lease_id, lease.lease_id + 1)
         self._record = None
 
+    def is_withheld_by(self, learner_id: str, granted: DataLease | None) -> bool:
+        """Whether a learner holds samples that another should have got instead of ``granted``.
+
+        That is so if the other has got nothing, or the next epoch. A stream's epochs are unknown.
+        """
+        if not self.has_leases(learner_id):
+            return False
+        if granted is None or self.source.is_endless:
+            return True
+        held = self.holders[learner_id].leases.values()
+        first = min(self._find_epoch(lease.epoch, lease.merged_to) for lease in held)
+        return first < self._find_epoch(granted.where.epoch, granted.where.stop - 1)
+
+    def _find_epoch(self, epoch: int, position: int) -> int:
+        if self.source.leases_end_with_epoch:
+            return epoch
+        return self.source.find_epoch(position + 1)[0]
+
     def holder_for(self, learner_id: str, incarnation: Incarnation) -> Holder:
         """Returns the holder of an incarnation, which it adds if necessary."""
         holder = self.holders.get(learner_id)

@@ -142,6 +142,28 @@ def test_all_ranks_keep_the_steps_since_their_push_and_push_them_next(job, kind,
 
 
 @pytest.mark.each_value
+@pytest.mark.parametrize("kind", ["fsdp", "hsdp", "ddp with masters"])
+@pytest.mark.parametrize("enter", [cases.enter, cases.enter_with_flat_vectors], ids=["cpu", "gpu"])
+def test_all_ranks_keep_the_work_that_a_round_has_missed(job, kind, enter):
+    settings = {"strategy": "sub-tensor", "num_fragments": 5, "overlap": 4, "codec_up": "fp32"}
+    with joined(job, kind, enter, recipe="fast", **settings) as server:
+        service = server.service
+        before = job.run(cases.num_updates)[0]
+        job.run(cases.shift, 0.25)
+        for p in range(5):
+            delta = torch.randn_like(service.published[p][1])
+            server.do(lambda p=p, delta=delta: service.publish(p, 5 + p, delta))
+        wait_for(lambda: job.run(cases.num_updates)[0] == before + 5, "the updates")
+        job.run(cases.end_step)
+        for p in range(5):
+            server.do(lambda p=p: service.pull("island", 10 + p, p))
+        wait_for(lambda: job.run(cases.num_accepted)[0] == 5, "the answers")
+        for push in pushes_of(service)[-5:]:
+            assert push.header.base.global_step == 5 + push.header.fragment
+            assert push.vector.tolist() == pytest.approx([-0.25] * len(push.vector), abs=1e-5)
+
+
+@pytest.mark.each_value
 @pytest.mark.parametrize("kind", ["ddp", "hsdp", "ddp with masters"])
 @pytest.mark.parametrize("enter", [cases.enter, cases.enter_with_flat_vectors], ids=["cpu", "gpu"])
 def test_one_sync_makes_replicas_equal_again_and_keeps_their_steps(job, kind, enter):

@@ -41,7 +41,7 @@ async def test_the_first_learner_seeds_and_another_gets_the_same_parameters():
 
 @pytest.mark.asyncio
 async def test_an_update_lands_at_the_boundary_bit_for_bit_and_resets_only_its_fragment():
-    service = ScriptedSynchronizer(make_settings())
+    service = ScriptedSynchronizer(make_settings(recipe="classic"))
     model = make_model()
     async with make_learner(service, model) as learner:
         train(model)

@@ -37,8 +37,18 @@ def test_learner_that_returns_in_time_keeps_its_leases():
     assert s.core.state.data.unnamed.record.num_returned == 0
 
 
+def read_to(s, name, last):
+    """Lets a learner train lease after lease, until it has trained the range ``last``."""
+    for _ in range(11):
+        held = lease(s, name, f"after step {s.steps.get(name)}")
+        trained(s, name, held, held.where.stop)
+        if held.where == last:
+            return
+    pytest.fail(f"{name} never got {last}")
+
+
 @pytest.mark.parametrize("away", ["close", "stay"])
-def test_silent_learner_loses_its_leases_and_its_pushes_are_refused(away):
+def test_silent_learner_loses_its_leases_at_the_epochs_end_and_its_pushes_are_refused(away):
     s = leased()
     s.up("a", "b")
     s.seed("b")
@@ -48,14 +58,17 @@ def test_silent_learner_loses_its_leases_and_its_pushes_are_refused(away):
     for _ in range(6):
         s.advance(1.0)
         s.heard("b")
+    read_to(s, "b", DataRange(0, 90, 100))
+    assert "a" in s.core.state.data.holders(), "it may still be training on them"
+    read_to(s, "b", DataRange(1, 0, 10))
     assert s.core.state.roster.find("a").state is LearnerState.GONE
     assert s.core.state.data.unnamed.record.returned == (held.where,)
     s.open("a")
     assert not s.core.state.roster.find("a").live, "it has to join again"
     assert answers(s.push_open("a", t=1)) == ["a refused LEASE_LOST"]
-    assert lease(s, "b").where == held.where
+    assert lease(s, "b", "last").where == held.where
     s.up("a")
-    assert lease(s, "a").where == DataRange(0, 10, 20)
+    assert lease(s, "a").where == DataRange(1, 10, 20)
 
 
 def test_a_learner_without_leases_that_was_silent_comes_back_as_before():
@@ -282,6 +295,7 @@ def test_no_lease_expires_while_the_leader_hears_no_learner(b_returns_after_s, h
     first_sign(s, "a")
     s.advance(0.1)
     s.open("a")
+    read_to(s, "a", DataRange(1, 0, 10))
     for _ in range(2):
         s.advance(b_returns_after_s / 2)
         s.heard("a")
