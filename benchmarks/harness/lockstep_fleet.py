@@ -41,6 +41,7 @@ class Member:
     Attributes:
         counts_from: by fragment, the local step after which the work of its next push begins.
         bases: by fragment, the published copy that it has applied last.
+        settled_at: by fragment, the newest global step that has merged or overwritten its work.
         site: how it trains.
         cut_off_at: the global step at which it lost its connection; None while it has one.
         accepted: by fragment, the local step and the weights of a push that awaits its update.
@@ -49,6 +50,7 @@ class Member:
     trainee: FusedTrainee
     counts_from: list[int]
     bases: list[torch.Tensor]
+    settled_at: list[int]
     site: Site = field(default_factory=Site)
     cut_off_at: int | None = None
     accepted: dict[int, tuple[int, torch.Tensor]] = field(default_factory=dict)
@@ -106,7 +108,8 @@ class LockstepFleet:
         self._tokens_per_step = setup.trainer.batch_size * setup.trainer.sequence_length
         self.members: dict[str, Member] = {}
         for shard in range(setup.run.num_learners):
-            member = Member(FusedTrainee(setup), [0] * len(seed), list(map(torch.from_numpy, seed)))
+            bases = list(map(torch.from_numpy, seed))
+            member = Member(FusedTrainee(setup), [0] * len(seed), bases, [0] * len(seed))
             self.members[f"learner-{shard}"] = member
             member.trainee.follow(TraceEntry(shard=ShardPlace(shard=shard)))
         self.start_leader()
@@ -194,6 +197,7 @@ class LockstepFleet:
         """Overwrites a learner's fragment with the published copy."""
         member.accepted.pop(fragment, None)
         member.counts_from[fragment] = member.local_step
+        member.settled_at[fragment] = self._versions[fragment].global_step
         member.bases[fragment] = published = torch.from_numpy(self.states[fragment].published)
         member.trainee.write_fragment(self._layout.fragments[fragment], published)
 
@@ -253,6 +257,7 @@ class LockstepFleet:
                 member = self.members[key.learner_id]
                 pushed = vector_of(member.trainee, self._layout, key.fragment)
                 member.accepted[key.fragment] = member.local_step, pushed
+                member.settled_at[key.fragment] = key.global_step
             case fx.AnswerPush():
                 self._staged.pop(effect.key, None)
                 if effect.reason in HARMFUL:
@@ -284,8 +289,12 @@ class LockstepFleet:
             local_step=member.local_step,
             num_steps=num_steps,
             num_tokens=num_steps * self._tokens_per_step,
+            num_missed=self._count_missed(member, p),
         )
         return [header, ev.PushStaged(key=key, norm=norm)]
+
+    def _count_missed(self, member: Member, p: int) -> int:
+        return (self._versions[p].global_step - member.settled_at[p]) // len(self.states)
 
     def _merge(self, step: int, p: int) -> ev.RoundMerged:
         round_ = self._core.state.round(step)

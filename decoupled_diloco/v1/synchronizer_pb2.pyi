@@ -1690,6 +1690,7 @@ class PushHeader(_message.Message):
     PART_FIELD_NUMBER: _builtins.int
     FROZEN_PIECES_FIELD_NUMBER: _builtins.int
     IS_RELAYED_FIELD_NUMBER: _builtins.int
+    NUM_MISSED_FIELD_NUMBER: _builtins.int
     kind: Global___PushKind.ValueType
     """What it carries."""
     learner_id: _builtins.str
@@ -1722,6 +1723,8 @@ class PushHeader(_message.Message):
     """With PUSH_KIND_PART: its index in Encoding.parts."""
     is_relayed: _builtins.bool
     """True if the ranges go to the relays that the pull named."""
+    num_missed: _builtins.int
+    """The rounds of this fragment that the oldest of its steps has missed."""
     @_builtins.property
     def incarnation(self) -> _types_pb2.Incarnation:
         """Its incarnation."""
@@ -1775,10 +1778,11 @@ class PushHeader(_message.Message):
         part: _builtins.int = ...,
         frozen_pieces: _abc.Iterable[_builtins.int] | None = ...,
         is_relayed: _builtins.bool = ...,
+        num_missed: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["base", b"base", "clock", b"clock", "encoding", b"encoding", "incarnation", b"incarnation", "trace", b"trace"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["base", b"base", "clock", b"clock", "encoding", b"encoding", "fragment", b"fragment", "frozen_pieces", b"frozen_pieces", "global_step", b"global_step", "group", b"group", "has_feedback", b"has_feedback", "incarnation", b"incarnation", "is_relayed", b"is_relayed", "kind", b"kind", "learner_id", b"learner_id", "local_step", b"local_step", "num_steps", b"num_steps", "num_tokens", b"num_tokens", "offset_bytes", b"offset_bytes", "part", b"part", "ranges", b"ranges", "shard", b"shard", "term", b"term", "trace", b"trace", "transfer_id", b"transfer_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["base", b"base", "clock", b"clock", "encoding", b"encoding", "fragment", b"fragment", "frozen_pieces", b"frozen_pieces", "global_step", b"global_step", "group", b"group", "has_feedback", b"has_feedback", "incarnation", b"incarnation", "is_relayed", b"is_relayed", "kind", b"kind", "learner_id", b"learner_id", "local_step", b"local_step", "num_missed", b"num_missed", "num_steps", b"num_steps", "num_tokens", b"num_tokens", "offset_bytes", b"offset_bytes", "part", b"part", "ranges", b"ranges", "shard", b"shard", "term", b"term", "trace", b"trace", "transfer_id", b"transfer_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -201,11 +201,13 @@ class AnswerPush:
         pull: the request.
         stamp: the copy to push.
         counters: the steps and tokens to report with the push.
+        num_missed: the fragment's rounds that the oldest of these steps has missed.
     """
 
     pull: PullRequest
     stamp: Stamp
     counters: Totals
+    num_missed: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -250,6 +252,7 @@ class LearnerCore:
         self._versions: dict[int, Version] = {}
         self._known = [0] * num_fragments
         self._applications = [0] * num_fragments
+        self._num_missed = [0] * num_fragments
         self._stamps: dict[int, Stamp] = {}
         self._report: StepReport | None = None
         self._newest_report: StepReport | None = None
@@ -325,7 +328,7 @@ class LearnerCore:
         counters = self.counters.of(pull.fragment, stamp.totals)
         if counters.num_steps == 0:
             return AnswerDecline(pull=pull, reason=Reason.NOT_READY)
-        return AnswerPush(pull, stamp, counters)
+        return AnswerPush(pull, stamp, counters, self._num_missed[pull.fragment])
 
     def accepted(self, stamp: Stamp) -> None:
         """Restarts a fragment's counters at an accepted copy, unless they already start later."""
@@ -363,12 +366,25 @@ class LearnerCore:
         """Adopts the version of an update in the model and restarts the fragment's counters.
 
         If the update has kept the steps since the copy ``pushed``, they count for the next push.
+        With a `stamp_of_base`, it has kept all.
         """
+        num_rounds = -((self._known[fragment] - version.global_step) // self._num_fragments)
+        if pushed is None:
+            self._num_missed[fragment] = 0
+        elif pushed.local_step:  # The steps since the push had no claim to its own round.
+            self._num_missed[fragment] = max(num_rounds - 1, 0)
+        else:
+            self._num_missed[fragment] += max(num_rounds, 0)
         self._applications[fragment] += 1
         self._stamps.pop(fragment, None)
         self.counters.applied(fragment, None if pushed is None else pushed.totals)
         self._adopt(fragment, version)
         self.observe(version)
+
+    def discarded(self, fragment: int) -> None:
+        """Records that a fragment was reset to its published copy, and has no unmerged work."""
+        self.counters.applied(fragment)
+        self._num_missed[fragment] = 0
 
     def to_copy(self, *, keeps_steps: bool = False) -> tuple[int, ...]:
         """Returns the fragments that are due next and were trained since their counters started.

@@ -442,7 +442,7 @@ class Exchange:
             self._is_void = False
             self._captures.drop_all()
             for fragment in self._bases:
-                self.core.counters.applied(fragment)  # Resets its count of unmerged work.
+                self.core.discarded(fragment)
 
     # -- under the lock --------------------------------------------------------------------
 

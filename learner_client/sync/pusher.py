@@ -462,6 +462,7 @@ def _build_header(
         local_step=stamp.local_step,
         num_tokens=counters.num_tokens,
         num_steps=counters.num_steps,
+        num_missed=work.answer.num_missed,
         encoding=encoding,
         clock=clock,
         is_relayed=pull.is_relayed,

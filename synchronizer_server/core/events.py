@@ -241,6 +241,7 @@ class PushOpened(Event):
         num_tokens: tokens since the learner's counters of this fragment were reset.
         num_steps: inner steps since then.
         has_feedback: whether it includes the previous push's residual; recorded on the tape.
+        num_missed: the fragment's rounds that the oldest of its steps has missed.
     """
 
     key: PushKey
@@ -250,6 +251,7 @@ class PushOpened(Event):
     num_tokens: int
     num_steps: int
     has_feedback: bool = False
+    num_missed: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

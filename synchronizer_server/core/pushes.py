@@ -52,7 +52,7 @@ from synchronizer_server.core.records import ContributionRecord
 from synchronizer_server.core.roster import Learner
 from synchronizer_server.core.rounds import Pending, Round
 from synchronizer_server.core.state import CoreState
-from synchronizer_server.core.weights import contribution_weight
+from synchronizer_server.core.weights import contribution_weight, weight_of
 
 _MAX_ANSWERS: Final = 4096
 _STALLED_STEPS: Final = 4
@@ -423,7 +423,7 @@ class PushHandler:
         state = self.state
         name, incarnation, global_step, fragment = key
         pending = round_.pending.pop(name)
-        weight = contribution_weight(header.num_tokens, header.num_steps, state.settings.weighting)
+        weight = weight_of(header, state.settings.weighting)
         is_needed = len(round_.accepted) < state.quorum
         state.links.on_accepted(round_, name, pending, now, is_needed=is_needed)
         round_.accepted[name] = ContributionRecord(

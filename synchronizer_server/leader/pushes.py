@@ -123,6 +123,7 @@ def _opened(engine: Engine, key: PushKey, header: pb.PushHeader) -> ev.PushOpene
         num_tokens=header.num_tokens,
         num_steps=header.num_steps,
         has_feedback=header.has_feedback,
+        num_missed=header.num_missed,
     )
 
 

@@ -142,7 +142,8 @@ async def test_work_that_missed_rounds_goes_into_the_next_push(dtype, is_pulled)
             await run.schedule(global_step, 1, 2 + global_step // 5)
             run.step()
         push = await run.pull(9)
-        assert (push.header.num_steps, push.header.base.global_step) == (3, 5)
+        header = push.header
+        assert (header.num_steps, header.base.global_step, header.num_missed) == (3, 5, 2)
         assert torch.equal(push.vector, published.to(dtype).float() - local_vector(run.learner, 1))
         assert push.vector.tolist() == pytest.approx([-0.75] * len(published), abs=0.04)
 

@@ -10,7 +10,8 @@ from hypothesis import strategies as st
 
 from decoupled_diloco.errors import DilocoError, Reason
 from synchronizer_server.core.effects import AcceptPush
-from synchronizer_server.core.weights import MAX_STEPS, MAX_TOKENS, contribution_weight
+from synchronizer_server.core.events import PushOpened
+from synchronizer_server.core.weights import MAX_STEPS, MAX_TOKENS, contribution_weight, weight_of
 from tests.support.core.script import Script, only, settings
 
 
@@ -61,3 +62,10 @@ def test_the_say_of_a_learner_with_a_quarter_of_the_tokens(weighting, share):
     effects = script.push("a", tokens=60) + script.push("b", tokens=20)
     large, small = (x.weight for x in only(effects, AcceptPush))
     assert small / (large + small) == share
+
+
+@pytest.mark.parametrize(("num_syncs", "expected"), [(1, 120), (2, 120), (4, 120), (16, 60)])
+def test_the_work_of_several_syncs_weighs_as_one_and_fades_with_age(num_syncs, expected):
+    counters = 12 * num_syncs, 120 * num_syncs, 12 * num_syncs
+    push = PushOpened(None, 1, None, *counters, num_missed=num_syncs - 1)
+    assert weight_of(push, "tokens") == expected
