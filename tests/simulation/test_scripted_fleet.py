@@ -113,8 +113,12 @@ def test_a_rough_schedule_keeps_the_invariants(rough):
     check_lineage(result)
     assert [x.term for x in result.rounds][-1] == 3
     assert {x.term for x in result.rounds} == {1, 2, 3}
-    for x in result.rounds:
-        assert x.weights == tuple(n * n / s for n, s in zip(x.num_tokens, x.num_steps, strict=True))
+    syncs = {
+        n * n / s / weight
+        for x in result.rounds
+        for weight, n, s in zip(x.weights, x.num_tokens, x.num_steps, strict=True)
+    }
+    assert syncs == {1, 2}, "work that has missed a round weighs as one sync's"
     dead, *alive = result.learners
     assert [x.is_present for x in result.learners] == [False, True, True, True]
     assert (dead.learner_id, dead.incarnation) == ("learner-1", "1.1")
@@ -158,7 +162,8 @@ def test_a_straggler_contributes_with_its_own_weight_and_delays_no_other():
         if name == "learner-2"
     ]
     assert slow, "it still contributes"
-    assert all(weight == tokens**2 / steps for weight, tokens, steps in slow)
+    assert {tokens**2 / steps / weight for weight, tokens, steps in slow} == {1, 2}
+    assert slow[-1][0] == slow[-1][1] ** 2 / slow[-1][2], "it soon misses no round"
     full = [x for x in result.rounds[12:] if len(x.contributors) == 3]
     assert full
     for x in full:

@@ -72,7 +72,7 @@ def test_kept_steps_are_replayed_bit_for_bit(tmp_path):
     for entry in (entry for x in records for entry in x.trace.trace.entries):
         if entry.apply.pushed_step:
             entry.apply.pushed_step += 1000
-    with pytest.raises(DilocoError, match=r"NOT_REPLAYABLE.*which no round has merged"):
+    with pytest.raises(DilocoError, match=r"NOT_REPLAYABLE.*which it has not made"):
         script_of(records)
 
 

@@ -174,6 +174,7 @@ class SimulatedLearner(Process):
         if pushed is not None:
             self._model.on_steps_kept(update, pushed.totals.num_steps)
             self.environment.counts["updates_that_kept_steps"] += 1
+            self.environment.counts["updates_that_kept_missed_work"] += not pushed.local_step
 
     def _on_pull(self, work: object, pull: PullRequest) -> None:
         if not isinstance(work, PushWork):
