@@ -9,7 +9,7 @@ An inner step trains every fragment. In each fragment, the step ends up in one o
 - *discarded*: it was lost to a crash or a refusal, or under ``classic`` to a missed round.
 
 Each round *settles* the learners' work on its fragment, which means that it assigns these states.
-Later work is pending, and so is the work that a learner keeps when a round leaves it out.
+Later work is pending, and so is the recent work that a learner keeps when a round leaves it out.
  The account needs only step reports and push headers. Learners send both to
 the leader, even if their tensors go to shards or a relay. A report costs constant time, and a round
 costs constant time per learner.
@@ -34,6 +34,7 @@ from synchronizer_server.core.pacing import Pace
 from synchronizer_server.core.records import AccountRecord, ContributionRecord
 from synchronizer_server.core.roster import Learner, Roster
 from synchronizer_server.core.rounds import Round
+from synchronizer_server.core.weights import FRESH_SYNCS
 
 _AVERAGED_SYNCS: Final = 4
 
@@ -182,9 +183,10 @@ class Account:
             learner = self._roster.find(learner_id)
             assert learner is not None, "the roster forgets no learner"
             is_kept = not is_harmful(learner_id) and self._keeps_work(learner, round_)
-            # An absent learner may never return. If it does, its next push corrects the count.
-            if not (is_kept and learner.live):
-                own.settle(round_.fragment)
+            # Old work may never arrive. If it does, its push corrects the count.
+            num_fresh = int(FRESH_SYNCS * own.tokens_per_sync) if is_kept and learner.live else 0
+            num_unsettled = own.trained - own.settled_by_fragment.get(round_.fragment, 0)
+            own.settle(round_.fragment, min(num_fresh, num_unsettled))
             if has_leases and own.has_reported and not is_kept:
                 own.coverage.on_missed(
                     round_.fragment, round_.global_step, own.local_step, learner.known_global_steps

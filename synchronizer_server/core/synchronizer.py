@@ -230,7 +230,7 @@ class SynchronizerCore:
                 self._scheduler.on_persisted(event, now)
                 self.snapshots.on_published(now)
             case ev.DataRequested() | ev.DataReturned() | ev.DataFailed():
-                self._data.take(event, now)
+                self._on_data(event, now)
             case ev.LearnerRested():
                 self._on_rested(event)
             case ev.SumStaged():
@@ -404,6 +404,14 @@ class SynchronizerCore:
                     reason=Reason.LEARNER_GONE,
                 )
             )
+
+    def _on_data(
+        self, event: ev.DataRequested | ev.DataReturned | ev.DataFailed, now: float
+    ) -> None:
+        if isinstance(event, ev.DataRequested) and self.state.data is not None:
+            self._data.note_needs(event, now)
+            self._expire_data(now)
+        self._data.take(event, now)
 
     def _expire_data(self, now: float) -> None:
         for learner, why in self._data.expired(now):

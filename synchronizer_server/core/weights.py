@@ -15,18 +15,19 @@ MAX_TOKENS: Final = 2**44
 MAX_STEPS: Final = 2**31
 """Most inner steps that one contribution may claim."""
 
-_FRESH_SYNCS: Final = 4
+FRESH_SYNCS: Final = 4
+"""For so many syncs, work that misses its rounds loses nothing."""
 
 
 def weight_of(push: PushOpened, weighting: str) -> float:
     """Returns a push's `contribution_weight`, less if it holds the work of several syncs.
 
     Such a push is longer in proportion, so the weight of one sync already counts all its tokens.
-    Work that is older than `_FRESH_SYNCS` fits the model less and less, and fades.
+    Work that is older than `FRESH_SYNCS` fits the model less and less, and fades.
     """
     weight = contribution_weight(push.num_tokens, push.num_steps, weighting)
     num_syncs = 1 + push.num_missed
-    return weight / num_syncs * min(math.sqrt(_FRESH_SYNCS / num_syncs), 1.0)
+    return weight / num_syncs * min(math.sqrt(FRESH_SYNCS / num_syncs), 1.0)
 
 
 @lru_cache(typed=True)  # called twice per push: for its header and on acceptance

@@ -6,6 +6,7 @@ import pytest
 
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.health.shares import Cause
+from synchronizer_server.core.weights import FRESH_SYNCS
 from synchronizer_server.leader.status import status_message
 from tests.simulation.harness.run import recipe_of
 from tests.support.marked_fleet import (
@@ -77,7 +78,7 @@ def test_healthy_fleet_keeps_its_work_and_repeats_no_sample_in_a_failover(recipe
         pytest.param("quarantine", "failover", marks=pytest.mark.release),
     ],
 )
-def test_samples_that_reached_no_fragment_are_trained_again(fault, then):
+def test_samples_that_reached_no_fragment_are_delivered_later_or_trained_again(fault, then):
     far = Site()
     with marked_fleet(Site(), far, **LEASES) as fleet:
         fleet.run_to(2)
@@ -86,7 +87,8 @@ def test_samples_that_reached_no_fragment_are_trained_again(fault, then):
         else:
             fleet.engine.handle(ev.LossJudged(learner_id="l1", divergence="it diverged"))
         fleet.run_to(7)
-        assert fleet.engine.core.state.data.totals.returned > 32, "even before the fault ends"
+        num_returned = fleet.engine.core.state.data.totals.returned
+        assert num_returned > 32 if fault == "quarantine" else num_returned == 0
         far.push_s = 0
         fleet.engine.handle(ev.LossJudged(learner_id="l1", divergence=""))
         if then == "failover":
@@ -94,6 +96,7 @@ def test_samples_that_reached_no_fragment_are_trained_again(fault, then):
         fleet.run_to(12)
         in_model = samples_in_model(fleet)
         assert set() < listed_as_merged(fleet) <= set(in_model)
+        assert fault == "quarantine" or fleet.merged_share("l1") > 0.9
         learner = fleet.learners[1].learner
         assert (learner.incarnation.number > 1) == (then != "nothing")
         assert learner.data.status.num_lost == 0
@@ -107,12 +110,12 @@ def test_lasting_congestion_is_warned_of_until_it_ends():
     with marked_fleet(Site(), far) as fleet:
         fleet.run_to(2)
         far.push_s = 100
-        fleet.run_to(10)
+        fleet.run_to(10 + FRESH_SYNCS)
         assert list(warnings_of(fleet)) == ["l1"]
         assert "100% was discarded" in warnings_of(fleet)["l1"]
         assert Cause.SLOW_LINK in warnings_of(fleet)["l1"]
         far.push_s = 0
-        fleet.run_to(22)
+        fleet.run_to(22 + FRESH_SYNCS)
         assert not warnings_of(fleet)
 
 

@@ -1,4 +1,4 @@
-"""Under the recipe ``fast``, the steps between a push and its update reach the model, once."""
+"""Steps that follow a push, or that miss their rounds, reach the model once."""
 
 import random
 
@@ -17,6 +17,7 @@ from tests.support.marked_fleet import (
     samples_in_model,
     warnings_of,
 )
+from tests.support.tiers import for_release
 
 INTERVAL = {"num_fragments": 12, "sync_interval": 12}
 PLAIN_MEAN = {"outer_optimizer": "sgd", "outer_learning_rate": 1.0}
@@ -52,6 +53,28 @@ def test_site_that_is_three_times_slower_gets_nearly_all_its_work_into_the_model
         assert set() < listed_as_merged(fleet) <= set(samples)
         assert (len(set(samples)), state.data.totals.returned) == (len(samples), 0)
         assert not warnings_of(fleet)
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("fault", ["cut off", *for_release("back last", "slower", "pauses")])
+def test_a_site_that_misses_rounds_loses_no_step(fault):
+    far = Site(step_s=12 if fault == "slower" else 1)
+    with marked_fleet(Site(), Site(), far, **INTERVAL, **PLAIN_MEAN, **LEASES) as fleet:
+        fleet.run_to(5)
+        cuts_s = {"cut off": (0, 0, 50), "back last": (40, 40, 55)}.get(fault, ())
+        for learner, seconds in zip(fleet.learners, cuts_s, strict=False):
+            for hub in fleet.synchronizers:
+                fleet.network.cut(learner.name, hub.name, seconds)
+        if fault == "pauses":
+            far.step_s = 30
+            fleet.scheduler.call_later(2, setattr, far, "step_s", 1)
+        fleet.run_to(13)
+        own = [i for i, step in enumerate(fleet.steps) if step.learner_id == "l2"]
+        fleet.run_to(17)
+        assert fleet.marks()[:, own].mean() >= 0.99
+        assert_no_step_is_merged_twice(fleet)
+        samples = samples_in_model(fleet)
+        assert len(set(samples)) == len(samples)
 
 
 @pytest.mark.release

@@ -52,8 +52,17 @@ class DataDispatcher:
     _needed: set[str] = field(default_factory=set)
     """The absent learners whose samples are all that others have left of an epoch."""
     _reconnects_until: float = 0.0
-    _excused: set[str] = field(default_factory=set)
-    """The absent learners that keep their leases, because all fell silent together."""
+
+    def note_needs(self, event: DataRequested, now: float) -> None:
+        """Finds the absent learners whose leases should expire before a request is served."""
+        leases = self.state.data
+        assert leases is not None, "only leased data expires"
+        self._allow_reconnects(now)  # A request may overtake its sender's new stream.
+        for learner in self._away():
+            wanted = ((leases.sources.get(wish.source.name), wish) for wish in event.wishes)
+            is_needed = any(x and x.is_withheld_by(learner.learner_id, wish) for x, wish in wanted)
+            if is_needed and learner.learner_id != event.learner_id:
+                self._needed.add(learner.learner_id)
 
     def take(self, event: DataRequested | DataReturned | DataFailed, now: float) -> None:
         """Handles a learner's request for leases, its return of leases, or a failure on samples."""
@@ -104,8 +113,6 @@ class DataDispatcher:
             )
         if lease is None and leases.is_full(learner_id, incarnation, name):
             self._full[learner_id] = incarnation
-        away = (learner.learner_id for learner in self._away())
-        self._needed.update(x for x in away if leases.sources[name].is_withheld_by(x, lease))
         self.state.effects.append(
             GrantData(learner_id=learner_id, incarnation=incarnation, lease=lease)
         )
@@ -138,8 +145,12 @@ class DataDispatcher:
                 state.claims_until = min(state.claims_until, now)
 
     def on_stream_opening(self, learner_id: str, now: float) -> None:
-        """Allows the other learners time to reconnect too, if none was live until now."""
+        """Records that a learner is back, and keeps its leases."""
         self._needed.discard(learner_id)
+        self._allow_reconnects(now)
+
+    def _allow_reconnects(self, now: float) -> None:
+        """Allows the other learners time to reconnect too, if none was live until now."""
         if not self.state.roster.live():
             self._reconnects_until = now + self.state.settings.heartbeat_timeout_s
 
@@ -169,13 +180,7 @@ class DataDispatcher:
         assert self.state.data is not None, "only leased data expires"
         if now >= self.state.claims_until:
             self.state.data.returning.over()
-        absent = list(self._away())
-        before = self._excused
-        self._excused = {x.learner_id for x in absent if self._expiry_of(x, now) == math.inf}
-        if before.intersection(x.learner_id for x in absent) - self._excused:
-            # Any message ends the silence, even a request that overtakes its sender's new stream.
-            self._reconnects_until = now + self.state.settings.heartbeat_timeout_s
-        found = [(away, "silent") for away in absent if now >= self._expiry_of(away, now)]
+        found = [(away, "silent") for away in self._away() if now >= self._expiry_of(away, now)]
         for learner_id, incarnation in self._full.items():
             if (learner := self.state.roster.current(learner_id, incarnation)) is not None:
                 found.append((learner, "too much unmerged data"))

@@ -37,6 +37,7 @@ from synchronizer_server.core.data.records import (
     DataLease,
     DataRange,
     DataTotals,
+    LeaseWish,
     NamedSetAside,
     SetAside,
     SourceClaims,
@@ -193,18 +194,20 @@ class SourceLeases:
         self._next_lease_id = max(self._next_lease_id, lease.lease_id + 1)
         self._record = None
 
-    def is_withheld_by(self, learner_id: str, granted: DataLease | None) -> bool:
-        """Whether a learner holds samples that another should have got instead of ``granted``.
+    def is_withheld_by(self, learner_id: str, wish: LeaseWish) -> bool:
+        """Whether a learner holds samples that should go to another's wish before the free ones.
 
-        That is so if the other has got nothing, or the next epoch. A stream's epochs are unknown.
+        That is so if none are free, or only those of a later epoch. A stream's epochs are unknown.
         """
         if not self.has_leases(learner_id):
             return False
-        if granted is None or self.source.is_endless:
+        within = range(wish.first, wish.stop or MAX_COUNT)
+        free = next(self._clip(self._free.iterate(), within), None)
+        if free is None or self.source.is_endless:
             return True
         held = self.holders[learner_id].leases.values()
         first = min(self._find_epoch(lease.epoch, lease.merged_to) for lease in held)
-        return first < self._find_epoch(granted.where.epoch, granted.where.stop - 1)
+        return first < self._find_epoch(free.epoch, free.head(wish.num_samples or 1).stop - 1)
 
     def _find_epoch(self, epoch: int, position: int) -> int:
         if self.source.leases_end_with_epoch:

@@ -60,15 +60,13 @@ def test_silent_learner_loses_its_leases_at_the_epochs_end_and_its_pushes_are_re
         s.heard("b")
     read_to(s, "b", DataRange(0, 90, 100))
     assert "a" in s.core.state.data.holders(), "it may still be training on them"
-    read_to(s, "b", DataRange(1, 0, 10))
+    assert lease(s, "b", "last").where == held.where
     assert s.core.state.roster.find("a").state is LearnerState.GONE
-    assert s.core.state.data.unnamed.record.returned == (held.where,)
     s.open("a")
     assert not s.core.state.roster.find("a").live, "it has to join again"
     assert answers(s.push_open("a", t=1)) == ["a refused LEASE_LOST"]
-    assert lease(s, "b", "last").where == held.where
     s.up("a")
-    assert lease(s, "a").where == DataRange(1, 10, 20)
+    assert lease(s, "a").where == DataRange(1, 0, 10)
 
 
 def test_a_learner_without_leases_that_was_silent_comes_back_as_before():
