@@ -358,6 +358,7 @@ class Participant(ABC):
         num_samples: int | None,
     ) -> None:
         check_not_capturing()
+        local_step, _ = self._step_and_progress  # It raises before the join.
         if self._passes.is_step_void:
             self._passes.has_untrained_stand_in = False
             self._loss = self._num_samples = None
@@ -383,7 +384,6 @@ class Participant(ABC):
         self._passes.before_step()
         self._same_batches.before_step(self._passes.has_leased_data)
         self._own_schedule.on_step()
-        local_step, _ = self._step_and_progress
         self._position.on_step(local_step + 1)
         is_terminated = self._send_step(step, self._position.encoded, self._script.take_unsent())
         self._follow_run()

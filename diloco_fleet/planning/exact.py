@@ -405,7 +405,7 @@ class SimulatedLearner:
             self._retained.on_updated(fragment)
             core.applied(fragment, version, since)
             if tape is not None:
-                pushed_step = since and since.local_step
+                pushed_step = None if since is None else since.local_step
                 tape.applied(self.learner_id, core.local_step, fragment, version, pushed_step)
         self._copied = core.due.now()
         core.report(num_tokens=num_tokens, loss=None, step_s=0.0, overhead_s=0.0)

@@ -106,7 +106,7 @@ class Tracer:
             fragment=fragment,
             term=version.term,
             global_step=version.global_step,
-            pushed_step=pushed_step,
+            pushed_step=pushed_step or 0,
             keeps_all=pushed_step == 0,
         )
         self._note(pb.TraceEntry(apply=apply))

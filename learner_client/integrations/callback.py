@@ -510,12 +510,8 @@ class LearnerCallback:
         Raises:
             UsageError: ``CONFIG_CONFLICT`` if it cannot, and a restore has discarded those steps.
         """
-        if self._recorded_count is not None:
-            # After a restore with --skip-data, the count returns to the snapshot, unless it is tied
-            # to the data. Without feed and loader, the script picks the data by the epoch.
-            follows_data = counts_epochs or not can_go_back or (feed is None and loader is None)
-            follows_data |= self._sets_length
-            self._recorded_count = self._recorded_count.after_skip(follows_data=follows_data)
+        # Without feed and loader, the script picks the data by the epoch.
+        self._follow_skip(counts_epochs or not can_go_back or (feed is None and loader is None))
         run = self.learner.settings
         recorded = self._recorded_count
         own = replace(
@@ -549,6 +545,12 @@ class LearnerCallback:
         self._max_steps = own.limit or math.inf
         self._begin_schedule(is_own=self._has_own_schedule or count.has_own_schedule)
         return count
+
+    def _follow_skip(self, is_tied_to_data: bool) -> None:
+        """After a restore with --skip-data, returns the count to the snapshot's, unless tied."""
+        if (recorded := self._recorded_count) is not None:
+            follows_data = is_tied_to_data or self._sets_length
+            self._recorded_count = recorded.after_skip(follows_data=follows_data)
 
     def _decide_count(self, start: Start) -> Count:
         """On rank 0, chooses between continuing the recorded count and beginning another."""

@@ -324,7 +324,8 @@ class Exchange:
 
         ``since`` is the `Kept.since` of the update, and None if it has overwritten the fragment.
         """
-        self.trace.applied(update.fragment, update.version, since and since.local_step)
+        pushed_step = None if since is None else since.local_step
+        self.trace.applied(update.fragment, update.version, pushed_step)
         with self._lock:
             self.counts.num_applied += 1
             self._run_tokens = update.num_tokens

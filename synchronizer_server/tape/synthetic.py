@@ -79,7 +79,7 @@ class SyntheticTape:
             fragment=fragment,
             term=version.term,
             global_step=version.global_step,
-            pushed_step=pushed_step,
+            pushed_step=pushed_step or 0,
             keeps_all=pushed_step == 0,
         )
         self._trace(learner_id).entries.add(local_step=local_step, apply=apply)

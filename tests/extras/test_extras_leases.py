@@ -17,7 +17,7 @@ from examples.common import ByteModel
 from learner_client import Learner
 from learner_client.integrations import huggingface, lightning
 from learner_client.integrations.loading import FleetBatchSampler
-from tests.extras.test_extras_restarts import HF, LIGHTNING, Killed, Model, batches_of
+from tests.extras.recipes import HF, LIGHTNING, Killed, Model, batches_of
 from tests.extras.trainers import QUIET, Module, hf_trainer, pl_trainer
 from tests.support.learner.served_synchronizer import served_with_leases
 from tests.support.tiers import for_release

@@ -27,8 +27,8 @@ from tests.support.learner.served_synchronizer import served
 
 @contextlib.contextmanager
 def joined(model, optimizer, **changes):
-    """A hooked learner, and the synchronizer that it has joined over gRPC."""
-    with served() as running:
+    """A hooked learner, and the synchronizer that it has joined over gRPC. Updates overwrite."""
+    with served(recipe="classic") as running:
         changes = {"tokens_per_step": 16, "address": running.address} | changes
         with Learner(model, optimizer, learner_id=NAME, **changes) as learner:
             yield learner, running

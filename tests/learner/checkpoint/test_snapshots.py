@@ -78,7 +78,7 @@ async def notice(service: ScriptedSynchronizer, learner: Learner, cut: int, over
 async def test_a_checkpoint_is_captured_between_updates_before_and_after_the_cut(
     tmp_path: Path,
 ) -> None:
-    service, model = ScriptedSynchronizer(make_settings()), make_model()
+    service, model = ScriptedSynchronizer(make_settings(recipe="classic")), make_model()
     async with with_snapshots(service, model, tmp_path) as learner:
         train(model)
         learner.step(num_tokens=5)
@@ -104,7 +104,7 @@ async def test_a_checkpoint_is_captured_between_updates_before_and_after_the_cut
         assert state.data == {"lines": 7}
         twin = make_model(3)
         twin.load_state_dict(state.model)
-        other = ScriptedSynchronizer(make_settings())
+        other = ScriptedSynchronizer(make_settings(recipe="classic"))
         async with make_learner(other, twin) as reader:
             assert torch.equal(local_vector(reader, 3), expected)
         assert await reported_snapshot(service, model, learner) == 10, "the return marker"

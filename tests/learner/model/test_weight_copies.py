@@ -67,7 +67,12 @@ class Hidden(Drifting):
 @contextlib.asynccontextmanager
 async def joined(model, optimizer, strategy="balanced", total_global_steps=0, **options):
     service = ScriptedSynchronizer(
-        make_settings(codec_up="fp32", strategy=strategy, total_global_steps=total_global_steps)
+        make_settings(
+            recipe="classic",
+            codec_up="fp32",
+            strategy=strategy,
+            total_global_steps=total_global_steps,
+        )
     )
     async with make_learner(
         service, model, optimizer=optimizer, tokens_per_step=1, **options

@@ -54,7 +54,7 @@ class Precise(torch.optim.Optimizer):
 @pytest.mark.asyncio
 @pytest.mark.parametrize("wrapper", [Delegating, Explicit])
 async def test_updates_reach_a_hidden_copy(wrapper):
-    service = ScriptedSynchronizer(make_settings())
+    service = ScriptedSynchronizer(make_settings(recipe="classic"))  # An update overwrites.
     model = make_model(dtype=torch.bfloat16)
     optimizer = Precise(model.parameters(), {})
     parameters = wrapper(ModuleParameters(model, optimizers=[optimizer]))

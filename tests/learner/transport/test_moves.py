@@ -60,7 +60,7 @@ async def test_a_learner_moves_when_its_leader_dies_and_loses_nothing(caplog):
         new.pull(NAME, 2, 1)
         await until(lambda: new.pushes)
         assert torch.equal(new.pushes[0].vector, expected)
-        assert new.pushes[0].header.num_steps == 2, "counted since the last update, over the move"
+        assert new.pushes[0].header.num_steps == 3, "no round has merged any of them"
         assert learner.local_step == 3
         assert cluster.open == 1, "connections that were left are closed"
     assert [(m.left, m.address, m.term) for m in cluster.moves] == [(A, B, 2)]

@@ -102,8 +102,14 @@ async def test_silent_learner_loses_its_leases_and_is_notified():
         await lease(fleet, learner, "1")
         found = core_of(fleet).roster.find("a")
         fleet.skip(settings.heartbeat_timeout_s)
+        await until(lambda: found.state is LearnerState.GONE)
+        other = await fleet.learner("b")
+        for number in range(4):  # The last lease lies in the next epoch.
+            await lease(fleet, other, str(number))
+        for _ in range(2):
+            fleet.skip(settings.heartbeat_timeout_s / 2)
+            await other.step()
         await until(lambda: found.lease_lost)
-        assert found.state is LearnerState.GONE
         assert core_of(fleet).data.unnamed.record.num_returned == 10
         assert (await refused(fleet, one_lease(learner, "2"))).reason is Reason.LEASE_LOST
         old = learner.incarnation
