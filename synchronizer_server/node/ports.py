@@ -134,7 +134,10 @@ class Ports:
             if timer is not None:
                 timer.cancel()
         for server in self._servers:
-            await server.stop(STOP_GRACE_S)
+            if not self._has_started:  # gRPC releases a port only if its server has run.
+                await server.start()
+            await server.stop(STOP_GRACE_S if self._has_started else None)
+        self._has_started = True
 
     def _check_certificates(self) -> None:
         """Warns of expiring certificates, even if no client connects or scrapes metrics."""

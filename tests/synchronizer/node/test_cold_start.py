@@ -116,7 +116,7 @@ def test_a_stale_standby_waits_for_the_former_leader_or_an_operator(tmp_path, is
         wait_for(lambda: hub.newest(LEADER) == hub.newest(STANDBY), "both stores on one record")
         assert (hub.newest(STANDBY)[1] == published) is not is_promoted
         folder = hub.store(LEADER) / "snapshots"
-        kept = [str(manifest.name) for manifest in complete_snapshots(folder)]
+        kept = [str(x.name) for x in complete_snapshots(folder) if x.is_discarded()]
         assert kept == [f"{term}.{published}"] * is_promoted
         if is_promoted:
             assert load_published(new_model(), folder / kept[0]) == published
@@ -131,7 +131,7 @@ def test_a_snapshot_that_only_a_stale_store_has_is_restored(tmp_path):
         first = hub.start(0)
         wait_for(lambda: hub.train(8) or complete_snapshots(hub.store(0) / "snapshots"))
         name = complete_snapshots(hub.store(0) / "snapshots")[0].name
-        hub.train(2)
+        hub.train(20)  # enough for the standby to take a snapshot, at a later step
         second = hub.start(1)
         first.wait_until(lambda: "is in sync" in first.output(), "a standby")
         wait_for(lambda: complete_snapshots(hub.store(1) / "snapshots"), "the standby's own")

@@ -316,13 +316,14 @@ def test_a_killed_run_resumes_completes_and_survives_damage(
         assert (trainer.joined.incarnation.term, trainer.joined.incarnation.number) == (2, 2)
         assert not trainer.joined.seed
         trainer.train(2)
+        wait_for(lambda: trainer.status().state == "complete")
         wait_for(lambda: trainer.status().snapshot.complete == "2.4")
         versions = [v.version.digest for v in trainer.status().versions]
         second.send_signal(signal.SIGTERM)
         assert second.wait() == 0
 
     damage_checkpoints(tmp_path / "store/group-000")
-    third = start()
+    third = start(f"--address=127.0.0.1:{second.port}")  # which it must bind twice
     wait_for(lambda: "resuming at global step 4" in third.output())
     assert "to snapshot 2.4" in third.output()
     third.kill()
