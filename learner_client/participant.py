@@ -42,13 +42,13 @@ from learner_client.monitoring.overhead import Overhead, OverheadMeter
 from learner_client.monitoring.status import LearnerStatus
 from learner_client.options import LearnerOptions
 from learner_client.services import termination
-from learner_client.services.batches import Batches, LoopBatches
+from learner_client.services.batches import Batches, ScriptBatches
 from learner_client.services.ending import Ending
 from learner_client.services.fingerprints import SameBatches
 from learner_client.services.frozen_changes import FrozenChanges
 from learner_client.services.hooks import StepHooks
 from learner_client.services.own_schedule import OwnSchedule
-from learner_client.services.passes import OneProcess, Passes
+from learner_client.services.passes import Call, OneProcess, Passes
 from learner_client.services.replaced_weights import ReplacedWeights
 from learner_client.services.schedule import GlobalSchedule
 from learner_client.services.script import LoopProbe, Script, ScriptWarning
@@ -65,6 +65,10 @@ _ALONE_LINE: Final = "diloco: training alone, without a fleet; `diloco run -- CO
 _NOTHING_LEFT_LINE: Final = (
     "diloco: this script has trained nothing, because the run has already made the passes over its "
     "data; to train more, raise its epochs or start a new run"
+)
+_COMPLETE_LINE: Final = (
+    "batches() gives nothing in a complete run. With a budget, its first loop goes on to the run's "
+    "end, so leave the budget out for a loop of epochs. To evaluate, read the loader itself"
 )
 
 T = TypeVar("T")
@@ -421,7 +425,7 @@ class Participant(ABC):
         epochs: float | None = None,
         start: int | None = None,
         shuffle_seed: int | None = None,
-    ) -> LoopBatches[T]:
+    ) -> ScriptBatches[T]:
         """Yields this site's part of a loader's batches, until the run or its passes end.
 
         Sites that hold the same data divide it, and take over what a lost site has left. A site
@@ -430,6 +434,7 @@ class Participant(ABC):
         In a run with a budget, it repeats the data until ``finished`` or ``draining``. Otherwise it
         ends after its passes, waits for the other sites, and leaves the run's model in ``model``.
         If nothing is left for this site, it yields one batch anyway, whose training is undone.
+        The result can replace the loader: each further loop over it is like a further call.
 
         Args:
             loader: any iterable. An iterator gives only one epoch. Its parts get ``set_epoch``. In
@@ -446,11 +451,15 @@ class Participant(ABC):
                 ``CONFIG_CONFLICT`` if the loader's workers cannot be forked safely.
             SystemExit: a further loop begins after SIGTERM, and the script ignores ``draining``.
         """
-        call = self._passes.open(
-            loader, self.settings, epochs=epochs, start=start, shuffle_seed=shuffle_seed
-        )
-        self._has_batches = call.needs_batch = True
-        return LoopBatches(call, self._may_go_on, self._on_batch)
+
+        def open_call() -> Call[T]:
+            call = self._passes.open(
+                loader, self.settings, epochs=epochs, start=start, shuffle_seed=shuffle_seed
+            )
+            self._has_batches = call.needs_batch = True
+            return call
+
+        return ScriptBatches(open_call(), open_call, self._may_go_on, self._on_batch)
 
     def _meet(self, *, is_last: bool = False) -> Outcome | None:
         """Rests until this learner's steps are merged, and the other sites have got as far."""
@@ -533,7 +542,7 @@ class Participant(ABC):
         if view.finished and self._have_all_ranks_batches:
             self._adopt_final()
         if view.finished and not cursor.has_begun and self._meter.num_steps:
-            _LOG.warning("batches() gives nothing in a complete run; evaluate on the loader itself")
+            _LOG.warning(_COMPLETE_LINE)
         if view.draining and not view.finished:
             # The first loop may end quietly. A later, empty one would look like a trained epoch.
             if not cursor.has_begun or cursor.ended_at == view.local_step:

@@ -304,7 +304,9 @@ class Supervisor:
         message = {
             State.DONE: f"{process.name} has finished",
             State.DRAINED: f"{process.name} is drained: it has left and is not started again",
-            State.LEFT: f"{process.name} has ended by itself and is not started again",
+            State.LEFT: f"{process.name} has finished"
+            if self._ends_with_commands
+            else f"{process.name} has ended by itself and is not started again",
             State.STOPPED: f"{process.name} has stopped"
             + ("" if process.exit_code in _CLEAN_STOP_CODES else f" ({how})"),
             State.WAITING: f"{process.name} died ({how}){detail}; it starts again"

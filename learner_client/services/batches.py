@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Callable, Generator, Iterator
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -11,6 +12,7 @@ from learner_client.data.record import Place
 
 if TYPE_CHECKING:
     from learner_client.data.loaders.reader import Reader
+    from learner_client.services.passes import Call
 
 T = TypeVar("T")
 
@@ -59,6 +61,53 @@ class LoopBatches(Generator[T, None, None]):
 
     def __del__(self) -> None:
         self._cursor.close()
+
+
+class ScriptBatches(LoopBatches[T]):
+    """The result of ``batches``. It has its loader's length and attributes, and can replace it.
+
+    Args:
+        call: the first call's cursor.
+        reopen: returns the cursor of a further call with the same arguments.
+        may_go_on: as for `LoopBatches`.
+        on_batch: likewise.
+    """
+
+    _cursor: Call[T]
+
+    def __init__(
+        self,
+        call: Call[T],
+        reopen: Callable[[], Call[T]],
+        may_go_on: Callable[[Cursor[T]], bool],
+        on_batch: Callable[[T], None],
+    ) -> None:
+        super().__init__(call, may_go_on, on_batch)
+        self._reopen = reopen
+        self._num_loops = 0
+
+    def __iter__(self) -> Iterator[T]:  # type: ignore[override]
+        """Goes on, or begins further passes if one loop has made all the previous ones.
+
+        A script that takes the batches in several pieces, as with ``islice``, waits for an end.
+        """
+        call = self._cursor
+        if call.is_complete and self._num_loops == 1 and not isinstance(call.loader, Iterator):
+            self._cursor = self._reopen()
+            self._num_loops = 0
+        self._num_loops += 1
+        return map(next, itertools.repeat(self))
+
+    def __len__(self) -> int:
+        return len(self._cursor.loader)  # type: ignore[arg-type]
+
+    def __bool__(self) -> bool:
+        return True
+
+    def __getattr__(self, name: str) -> Any:  # noqa: ANN401 - such as ``dataset``
+        if name.startswith("_"):
+            raise AttributeError(name)
+        return getattr(self._cursor.loader, name)
 
 
 class Batches(LoopBatches[T]):

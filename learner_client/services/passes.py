@@ -17,6 +17,7 @@ yields one *stand-in*, so that code like ``total / num_batches`` works. A step o
 from __future__ import annotations
 
 import itertools
+import logging
 import math
 import weakref
 from collections.abc import Callable, Iterable, Iterator
@@ -36,6 +37,11 @@ from learner_client.services.script import Script
 from learner_client.step.rest import Outcome
 
 T = TypeVar("T")
+
+_LOG: Final = logging.getLogger("learner_client")
+_STAND_IN_LINE: Final = (
+    "diloco: the fleet has made this pass already; the loop gets one batch, whose step is undone"
+)
 
 _PARTS_OF_A_PASS: Final = 1_000_000
 """A recorded loader's progress counts in these, because its samples may be unknown."""
@@ -244,6 +250,7 @@ class Call(Cursor[T]):
         samples_per_step: see `Passes`.
         needs_batch: whether it is a script's own loop, and has yielded nothing yet.
         has_stood_in: whether it has yielded one.
+        is_complete: whether it has made its passes.
         is_trainers: whether a trainer's callback reads it, and so trains all its batches.
     """
 
@@ -263,6 +270,7 @@ class Call(Cursor[T]):
         self.is_trainers = False
         self.needs_batch = False
         self.has_stood_in = False
+        self.is_complete = False
         self._passes = passes
         self._is_first_batch = True
         self._num_dropped = 0
@@ -315,6 +323,7 @@ class Call(Cursor[T]):
                     and self.cursor.division.head
                 ):
                     self.has_stood_in = self._passes.has_untrained_stand_in = True
+                    _LOG.warning(_STAND_IN_LINE)
                     return cast("T", self.cursor.division.load_head())
                 if outcome is not Outcome.LEASED:
                     self._end(outcome)
@@ -339,7 +348,7 @@ class Call(Cursor[T]):
     def _end(self, outcome: Outcome | None) -> None:
         passes = self._passes
         if outcome is not Outcome.STOPPED:
-            passes.is_complete = True
+            self.is_complete = passes.is_complete = True
             if isinstance(self.cursor, Reader):
                 self._count_recorded(self.epochs)
                 passes.recorded_epochs += self.epochs

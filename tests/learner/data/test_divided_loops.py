@@ -216,3 +216,24 @@ def test_an_iterator_gives_passed_batches_from_copies_of_bounded_size(monkeypatc
         (batch,) = walker.read([40], 0)
         assert batch.pop("ids").eq(40).all()
     assert len(walker._kept) == 20
+
+
+@pytest.mark.asyncio
+async def test_the_batches_can_replace_the_loader_of_a_loop_of_epochs(run):
+    def script(learner, loop):
+        loader = learner.batches(DataLoader(ROWS, 4))
+        assert (len(loader), len(loader.dataset), loader.batch_size) == (12, 48, 4)
+        for _ in range(3):
+            loop.train(loader, accumulates=2)
+
+    assert Counter(itertools.chain(*await run(script))) == dict.fromkeys(range(48), 3)
+
+
+@pytest.mark.asyncio
+async def test_batches_that_are_taken_in_pieces_come_to_an_end(run):
+    def script(learner, loop):
+        batches = learner.batches(DataLoader(ROWS, 4))
+        while piece := list(itertools.islice(batches, 5)):
+            loop.train(piece, accumulates=len(piece))
+
+    assert set(itertools.chain(*await run(script))) == set(range(48))
