@@ -129,6 +129,7 @@ def _run_elastic(
     node.check_run()
     node.wait_out_failures()
     while True:
+        node.record_start()
         began = time.monotonic()
         attempt = Attempt(None, _journal_of(settings))
         with closing(Machines(stopped)) as machines:

@@ -7,8 +7,8 @@ and each launcher that is not at fault starts torchrun again.
 
 The first node hosts the rendezvous and has rank 0, so the others wait for it.
 
-Every arrival and every failure restarts the whole island. A further node whose own ranks fail soon
-after they began therefore stays away at its next start, for a time that doubles with each failure.
+Every arrival and every failure restarts the whole island. A further node that fails soon after it
+began therefore stays away at its next start, for a time that doubles with each failure.
 """
 
 from __future__ import annotations
@@ -46,6 +46,8 @@ _INTERRUPTED: Final = frozenset({EXIT_RETRY, EXIT_TERMINATED})
 _SOUND_S: Final = 600.0
 """A node whose command has run for this long is not broken, even if it fails then."""
 _FIRST_PAUSE_S: Final = 60.0
+_PRESUMED_PAUSE_S: Final = 15.0
+"""It counts from the start, so that a node which is lost once or twice hardly waits."""
 _LONGEST_PAUSE_S: Final = 3600.0
 _LAST_CALL_S: Final = 5
 """How long an island that has lost a node waits for it. One that comes later is taken back too."""
@@ -69,6 +71,7 @@ class ElasticNode:
     def __init__(self, settings: LearnerSettings, environ: Mapping[str, str]) -> None:
         self._settings = settings
         self._trained_at = monotonic()
+        self._last_pause_s = 0.0
         count, index, address = _read_nodes(environ)
         if settings.min_nodes > count:
             raise UsageError(
@@ -131,7 +134,7 @@ class ElasticNode:
         pause_s, failed_at = self._read_pause()
         if (left_s := min(failed_at + pause_s - time(), pause_s)) > 0:
             logger.warning(
-                "this node's ranks failed soon after their last start, so the island trains "
+                "this node failed soon after its last start, so the island trains "
                 "without it for %.0f s more; once it is repaired, delete %s and restart it",
                 left_s,
                 self._pause_file,
@@ -139,17 +142,30 @@ class ElasticNode:
             sleep(left_s)
             self._trained_at = monotonic()
 
+    def record_start(self) -> None:
+        """Presumes a failure until `record_end`, because a launcher may die with its node."""
+        pause_s, failed_at = self._read_pause()
+        self._last_pause_s = pause_s if time() < failed_at + pause_s + _SOUND_S else 0.0
+        self._write_pause(2 * self._last_pause_s or _PRESUMED_PAUSE_S, time())
+
     def record_end(self, code: int, *, lasted_s: float) -> None:
-        """Lengthens or clears the pause, given the verdict on this node's own command."""
+        """Lengthens, keeps or clears the pause, given the verdict on this node's own command."""
+        if lasted_s >= _SOUND_S or code in {EXIT_OK, EXIT_TOLD_TO_LEAVE}:
+            self._write_pause(0.0, 0.0)
+        elif code in _INTERRUPTED:
+            self._write_pause(self._last_pause_s, time() - self._last_pause_s)
+        else:
+            self._write_pause(max(2 * self._last_pause_s, _FIRST_PAUSE_S), time())
+
+    def _write_pause(self, pause_s: float, since: float) -> None:
         if self._pause_file is None:
             return
         with suppress(OSError):  # Without the file, the node merely returns at once.
-            if lasted_s >= _SOUND_S or code in {EXIT_OK, EXIT_TOLD_TO_LEAVE}:
-                self._pause_file.unlink()
-            elif code not in _INTERRUPTED:
-                pause_s = min(2 * self._read_pause()[0] or _FIRST_PAUSE_S, _LONGEST_PAUSE_S)
+            if pause_s:
                 self._pause_file.parent.mkdir(parents=True, exist_ok=True)
-                self._pause_file.write_text(f"{pause_s} {time()}\n")
+                self._pause_file.write_text(f"{min(pause_s, _LONGEST_PAUSE_S)} {since}\n")
+            else:
+                self._pause_file.unlink()
 
     def _read_pause(self) -> tuple[float, float]:
         """Returns the length of the last pause and the wall-clock time at which it began."""

@@ -69,23 +69,36 @@ def test_only_an_interrupted_node_restarts():
     assert [x for x in codes if node_with().should_restart(x, has_trained=True)] == [75, 143]
 
 
+FAILURES = ((1, 9), (75, 9), (137, 9), (1, 9), (1, 9000), (1, 9), (0, 9))
+LOSSES = (*[(None, 20)] * 4, (None, 9000), (None, 20), (0, 9))
+
+
 @pytest.mark.parametrize(
-    ("rank", "min_nodes", "expected"),
-    [("1", 2, [60, 120, 240, 60]), ("0", 2, []), ("1", 12, [])],
-    ids=["optional", "first", "needed"],
+    ("place", "ends", "expected"),
+    [
+        (("1", 2), FAILURES, [60, 120, 240, 60]),
+        (("1", 2), LOSSES, [10, 40, 100]),
+        (("0", 2), FAILURES, []),
+        (("1", 12), FAILURES, []),
+    ],
+    ids=["ranks fail", "launcher dies", "first node", "needed node"],
 )
 def test_a_node_that_keeps_failing_stays_away_ever_longer(
-    rank, min_nodes, expected, tmp_path, monkeypatch
+    place, ends, expected, tmp_path, monkeypatch
 ):
-    now, pauses = 0.0, []
-    monkeypatch.setattr(elastic, "time", lambda: now)
+    rank, min_nodes = place
+    runs, pauses = [], []
+    monkeypatch.setattr(elastic, "time", lambda: sum(runs) + sum(pauses))
     monkeypatch.setattr(elastic, "sleep", pauses.append)
-    for code, lasted_s in ((1, 9), (75, 9), (137, 9), (1, 9), (1, 9000), (1, 9)):
-        settings = {"min_nodes": min_nodes, "checkpoints": tmp_path / "checkpoints"}
-        node_with({"PET_NODE_RANK": rank}, **settings).record_end(code, lasted_s=lasted_s)
-        node_with({"PET_NODE_RANK": rank}, **settings).wait_out_failures()
-        now += 10_000
+    for code, lasted_s in ends:
+        node = node_with({"PET_NODE_RANK": rank}, min_nodes=min_nodes, checkpoints=tmp_path)
+        node.wait_out_failures()
+        node.record_start()
+        runs.append(lasted_s)
+        if code is not None:
+            node.record_end(code, lasted_s=lasted_s)
     assert pauses == expected
+    assert not list(tmp_path.iterdir())
 
 
 @pytest.mark.parametrize(("given", "seconds"), [("", 5), ("last_call_timeout=90", 90)])
