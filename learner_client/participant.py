@@ -479,14 +479,14 @@ class Participant(ABC):
             self._weights.follow_all()
 
     def _meet_at_end(self, reason: str) -> None:
-        """Holds the last meeting, if the script has ended by itself and its length is the run's."""
+        """Holds the last sync, if the learner is drained or its script's length is the run's."""
         has_ended = reason == SCRIPT_ENDED and sys.exc_info()[0] is None
         if not (has_ended and self._entering_thread):
             return
         weights = self._weights
-        has_length = self.settings.epochs or self._passes.has_length
+        is_due = self.settings.epochs or self._passes.has_length or self._view.draining
         # Weights that the script has changed since, such as its best ones, are left alone.
-        if has_length and not self._call("close", lambda _: weights and weights.have_changed()):
+        if is_due and not self._call("close", lambda _: weights and weights.have_changed()):
             self._passes.is_complete = self._meet(is_last=True) is not Outcome.STOPPED
         has_made_passes = self._own_schedule.num_calls and not self._view.finished
         if has_made_passes and not (self._meter.num_steps or self._rank or self._view.draining):

@@ -34,7 +34,7 @@ from learner_client.monitoring.status import LearnerStatus, not_joined, status_o
 from learner_client.options import LearnerOptions
 from learner_client.state.grants import Grant
 from learner_client.state.view import View, count_not_final, grant_of, is_finished, view_of
-from learner_client.step.rest import Outcome, rest
+from learner_client.step.rest import Outcome, deliver, rest
 from learner_client.sync import join_wait
 from learner_client.sync.buffer_sync import Fetched
 from learner_client.sync.carrier import DividedModel
@@ -46,6 +46,9 @@ __all__ = ["CLOSE_S", "ProcessState", "Session", "View"]
 
 _LOG = logging.getLogger("learner_client.learner")
 CLOSE_S: Final = 5.0
+_LAST_SYNC_SHARE: Final = 0.2
+"""Of the time to stop. The rest is for the last checkpoint."""
+
 _PATIENCE_S: Final = 10.0
 """A wait without a timeout ends after a period of this many seconds in which nothing arrived."""
 _POLL_S: Final = 0.05
@@ -107,6 +110,7 @@ class Session:
         self._buffers = components.buffers
         self._monitor = components.monitor
         self._join_timeout_s = options.join_timeout_s
+        self._last_sync_s = _LAST_SYNC_SHARE * options.client.stop_timeout_s
         self._tokens = TokenEstimate()
         self._meter = meter
         self._process = process
@@ -278,6 +282,8 @@ class Session:
             self._wake()
             self.states.serve_peer()
 
+        if is_last and self.view.draining and self.grant.settings.data_mode == "leases":
+            deliver(self.exchange, self.data, cross, self._last_sync_s)
         offline_s = self._join_timeout_s
         return rest(self.exchange, self.data, cross, is_last=is_last, offline_s=offline_s)
 

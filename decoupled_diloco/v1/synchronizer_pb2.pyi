@@ -2945,7 +2945,9 @@ class ScriptPlace(_message.Message):
 
     @_builtins.property
     def owed(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """While it rests: the fragments with steps that it has yet to push."""
+        """While it rests: the fragments with steps that it has yet to push. Without a meeting, they begin
+        the last sync of a learner that is drained.
+        """
 
     def __init__(
         self,

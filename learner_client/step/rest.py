@@ -3,7 +3,8 @@
 The training thread has no batch left, so no step boundary will come. It therefore does a boundary's
 work here, again and again: it writes updates, and copies the fragments that have unpushed steps.
 The leader pulls these without a new step, which is the *last sync*. The wait ends when the leader
-says so, or when it leases samples that another learner has lost.
+says so, or when it leases samples that another learner has lost. A learner that is drained has a
+last sync too, but meets no other.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ from learner_client.state.view import view_of
 _LOG: Final = logging.getLogger("learner_client")
 
 _ASK_EVERY_S: Final = 0.05
+_STALLED_S: Final = 2.0
 
 
 class Outcome(StrEnum):
@@ -84,3 +86,23 @@ def rest(
     finally:
         data.end_rest(has_met=has_met)
     return Outcome.MET
+
+
+def deliver(exchange: Exchange, data: LeasedData, cross: Callable[[], None], most_s: float) -> None:
+    """Holds the last sync of a learner that is drained, until it stalls or ``most_s`` are over."""
+    began = moved_at = time.monotonic()
+    connection = exchange.connection
+    global_step = view_of(exchange).global_step
+    while connection.online and connection.failure is None:
+        cross()
+        view = view_of(exchange)
+        owed = exchange.list_owed()
+        now = time.monotonic()
+        if view.global_step != global_step:
+            global_step = view.global_step
+            moved_at = now
+        is_done = view.finished or not (owed or global_step < exchange.pushed_global_step)
+        if is_done or now > min(began + most_s, moved_at + _STALLED_S):
+            return
+        data.ask(Rest(0, view.local_step, owed))
+        exchange.wait_for_updates(_ASK_EVERY_S)

@@ -309,15 +309,14 @@ class JoinHandler:
     async def _check_layout(self, request: pb.JoinRequest) -> list[TensorSpec]:
         """Fixes the layout, or checks the learner's; returns its frozen tensors that are in it."""
         engine = self._engine
-        # Parsing many tensors is slow, so it must neither block the loop nor wait for a disk.
-        runner = engine.deps.tensors_runner
-        trainable, frozen = await runner.submit(lambda: _read_tensors(request))
+        # Parsing many tensors is slow. It must not block the loop, or wait for a disk or a merge.
+        trainable, frozen = await asyncio.to_thread(_read_tensors, request)
         shared = shared_specs(frozen, engine.layout)
         tensors = trainable + shared
         if engine.layout is None:
             settings = engine.deps.settings
-            first = await runner.submit(
-                lambda: first_layout(settings, tensors, request.layout_fingerprint, self._has_room)
+            first = await asyncio.to_thread(
+                first_layout, settings, tensors, request.layout_fingerprint, self._has_room
             )
             self._check_fingerprint(request, first.layout)
             await self._fix_layout(first.layout, first.settings, frozen, request)
@@ -333,7 +332,7 @@ class JoinHandler:
             request.learner_id, trainable, frozen, engine.layout, has_merged=has_merged
         )
         ours = engine.layout.tensors
-        difference = await runner.submit(lambda: first_difference(ours, tensors))
+        difference = await asyncio.to_thread(first_difference, ours, tensors)
         if difference is not None:
             raise DilocoError(
                 Reason.LAYOUT_MISMATCH,

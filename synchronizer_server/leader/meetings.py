@@ -61,8 +61,9 @@ class Meetings:
         assert learner is not None, "checked"
         self._add_goals(stated)
         meeting = 0 if any(own.leases for own in response.granted) else stated.meeting
-        if meeting or learner.rest is not None:
-            owed = tuple(stated.owed) if meeting else None
+        is_resting = meeting or (stated.owed and not stated.meeting)  # The latter is being drained.
+        if is_resting or learner.rest is not None:
+            owed = tuple(stated.owed) if is_resting else None
             self._handle(
                 ev.LearnerRested(
                     learner_id=learner.learner_id,
@@ -140,5 +141,9 @@ class Meetings:
             return True  # They expire soon, and then go to the others.
         # Nobody else can do the work of a site with data of its own, so it gets time to restart.
         covered = (self._place_of(peer).sources for peer in state.roster.live())
-        is_replaced = bool(place.sources) and place.sources <= frozenset().union(*covered)
+        own = place.sources
+        if not own and learner.incarnation.term < state.term and state.data is not None:
+            # Only an earlier leader knew its sources, so they may be any that the run has.
+            own = frozenset(name for name, x in state.data.sources.items() if x.source.length)
+        is_replaced = bool(own) and own <= frozenset().union(*covered)
         return not is_replaced and silent_s < state.settings.startup_wait_s

@@ -5,7 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import torch
-from torch.utils.data import DataLoader, IterableDataset, Subset, TensorDataset
+from torch.utils.data import DataLoader, IterableDataset, Subset, TensorDataset, default_collate
 
 from learner_client import Learner, load_published
 from learner_client.integrations.loading import FleetBatchSampler
@@ -139,6 +139,20 @@ def test_the_last_steps_of_a_pass_reach_every_fragment():
     with run_of_passes(1) as fleet:
         Site(fleet, "a").run(lambda _: shuffled(rows(0, 2 * BATCH_SIZE + 1)))
         assert merged(fleet) == set(range(2 * BATCH_SIZE + 1))
+
+
+def test_a_drained_site_delivers_all_its_steps_before_it_leaves():
+    def drain_after_five(learner):
+        def draining(batch):
+            if learner.local_step == 5:
+                learner._root.drain()
+            return default_collate(batch)
+
+        return DataLoader(rows(), BATCH_SIZE, collate_fn=draining)
+
+    with run_of_passes(1) as fleet:
+        site = Site(fleet, "a").run(drain_after_five)
+        assert merged(fleet) == set(site.seen) == set(range(6 * BATCH_SIZE))
 
 
 @pytest.mark.parametrize("length", [LENGTH, LENGTH + 40])

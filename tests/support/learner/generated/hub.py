@@ -216,7 +216,7 @@ class _Runs:
         if learner is None or not state.settings.epochs or await self.awaits_donor():
             return True
         meeting = meetings._place_of(learner).meeting
-        return bool(meeting) and not meetings._is_over(meeting, learner)
+        return not meetings._is_over(meeting, learner) if meeting else learner.rest is not None
 
     async def begin_snapshot(self):
         self._earlier_snapshot = self._engine.snapshots.complete

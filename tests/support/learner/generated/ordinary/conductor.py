@@ -217,6 +217,9 @@ class Conductor:
         if kind == "hub restart":
             self._hub.restart()
             self._hub.await_claims(names)
+            for fault in self.faults:
+                if fault["kind"] == "site is lost" and fault["sites"][0] not in names:
+                    self._hub.time_out(*fault["sites"])  # A new leader waits for it again.
             self._version = self._hub.get_version()
             return
         for job in struck:
