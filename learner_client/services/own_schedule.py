@@ -70,6 +70,7 @@ class _Record:
         branch_step: of the run in which it was recorded.
         counts: by the name of each scheduler, its count before the last optimizer step, followed by
             how far the loop had moved it before each of the last two within a call of ``batches``.
+        samples_per_step: the size of the steps that these counts stand for; see `Passes`.
         origins: by name, the fleet's steps at which a scheduler began to move, if not at once.
         plateaus: by name, the state of each scheduler that follows a metric.
     """
@@ -79,6 +80,7 @@ class _Record:
     progress: Sequence[float] = (0, 0)
     branch_step: int = 0
     counts: dict[str, list[int]] = field(default_factory=dict)
+    samples_per_step: int = 0
     origins: dict[str, float] = field(default_factory=dict)
     plateaus: dict[str, dict[str, Any]] = field(default_factory=dict)
 
@@ -173,7 +175,7 @@ class OwnSchedule:
         self._is_prepared = True
         if not self._has_stepped:
             self._begin(record)
-        fleet_steps = self._count_fleet_steps()
+        fleet_steps = self._count_fleet_steps(record)
         behind = {}
         schedulers = self._schedulers or {}
         for name, scheduler in schedulers.items():
@@ -208,12 +210,16 @@ class OwnSchedule:
         """Whether no call of ``batches`` has ended since the last step."""
         return self._stepped_in_call == self.num_calls
 
-    def _count_fleet_steps(self) -> float | None:
+    def _count_fleet_steps(self, record: _Record) -> float | None:
         """Returns the steps that one process would have needed; None unless sites share passes."""
         progress = self._progress()
+        passes = self._passes()
+        # A process learns its step's size at its first step, and the fleet has gone on by then.
+        record.samples_per_step = passes.samples_per_step or record.samples_per_step
         # Without a length of the data, a schedule is rather written for a limit on the steps.
-        is_sized = self._schedulers and progress.total_samples
-        return self._passes().count_fleet_steps(progress) if is_sized else None
+        is_sized = self._schedulers and progress.total_samples and record.samples_per_step
+        is_shared = is_sized and passes.has_length
+        return progress.own_samples / record.samples_per_step if is_shared else None
 
     def _find_length(self, scheduler: LRScheduler, fleet_steps: float) -> int:
         """Returns the steps of a schedule, or 0. One that is too short for the passes must last.
@@ -244,6 +250,7 @@ class OwnSchedule:
             self._continue(previous, self._schedulers)
             if previous.branch_step == record.branch_step:
                 record.counts = dict(previous.counts)
+                record.samples_per_step = previous.samples_per_step
                 record.origins = dict(previous.origins)
 
     def _hold_at_end(self) -> None:
@@ -294,7 +301,7 @@ class OwnSchedule:
             for name, scheduler in self._schedulers.items():
                 if name not in earlier or earlier[name]() is not scheduler:
                     record.counts.pop(name, None)
-                    record.origins[name] = self._count_fleet_steps() or 0
+                    record.origins[name] = self._count_fleet_steps(record) or 0
         self.is_rate_computed |= self._is_within_call and not self._schedulers
 
     def _find_schedulers(self) -> dict[str, Any]:

@@ -11,7 +11,8 @@ If the run has no length of its own, a call ends after its passes over the data.
 rests at a meeting, from which it may return with the samples that another site has lost.
 
 Such a call may have nothing for this site, as when a restarted script repeats its epochs. It then
-yields one *stand-in*, so that code like ``total / num_batches`` works. A step on it is undone.
+yields one *stand-in*, so that code like ``total / num_batches`` works. A step on it is undone,
+and so is its gradient.
 """
 
 from __future__ import annotations
@@ -27,12 +28,12 @@ import torch
 
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.settings import RunSettings
-from decoupled_diloco.values.endings import RunProgress
 from learner_client.data.cursor import Cursor, LeasedCursor, empty_loader_error, loader_parts
 from learner_client.data.dividing import DividedCursor, Divider, Fleet, is_map_style
 from learner_client.data.leased_data import LeasedData
 from learner_client.data.loaders import inspection
 from learner_client.data.loaders.reader import Reader
+from learner_client.services.gradients import Gradients
 from learner_client.services.script import Script
 from learner_client.step.rest import Outcome
 
@@ -78,6 +79,7 @@ class Passes:
 
     Attributes:
         has_untrained_stand_in: whether the newest batch is one, and no step has followed it.
+        gradients: those of the batches that await their step.
         is_seeded: whether the script has asked for a seed of its own to draw its data.
         is_complete: whether the newest call has made its passes, and no step has followed.
         has_length: whether a call has set the length of the run.
@@ -98,6 +100,7 @@ class Passes:
         self.meet = meet
         self.adopt = adopt
         self.has_untrained_stand_in = False
+        self.gradients = Gradients(script.model)
         self.follow_run = follow_run
         self.is_seeded = False
         self.is_complete = False
@@ -186,6 +189,7 @@ class Passes:
     def before_step(self) -> None:
         """Tells the leases how many of the batches so far this step has trained."""
         self.is_complete = False
+        self.gradients.on_step()
         session = self.script.session
         self._has_trained_so = self._is_in_training_mode
         position = self.script.position
@@ -221,11 +225,6 @@ class Passes:
         session = self.script.session
         are_numbers = any(type(call.loader) in (range, itertools.count) for call in self._calls)
         return session is not None and session.data.status.num_samples > 0 and not are_numbers
-
-    def count_fleet_steps(self, progress: RunProgress) -> float | None:
-        """Returns the steps that this script would have taken alone; None if it divides nothing."""
-        is_shared = self.has_length and self.samples_per_step
-        return progress.own_samples / self.samples_per_step if is_shared else None
 
     def close(self) -> None:
         """Releases the loaders."""
@@ -323,6 +322,7 @@ class Call(Cursor[T]):
                     and self.cursor.division.head
                 ):
                     self.has_stood_in = self._passes.has_untrained_stand_in = True
+                    self._passes.gradients.before_stand_in()
                     _LOG.warning(_STAND_IN_LINE)
                     return cast("T", self.cursor.division.load_head())
                 if outcome is not Outcome.LEASED:
@@ -340,6 +340,8 @@ class Call(Cursor[T]):
         batch = self._next_recorded(cursor) if is_counted else cursor.next_batch()  # type: ignore[arg-type]
         self.num_given += 1
         self.needs_batch = self._passes.has_untrained_stand_in = False
+        if self.epochs:
+            self._passes.gradients.before_batch()
         if self.epochs and self._is_first_batch and self._passes.fleet.are_all_reading:
             self._is_first_batch = False
             self._passes.follow_run()  # Only now is the run's length known.

@@ -39,6 +39,15 @@ def test_a_fleet_merges_its_samples_once_through_faults(trace_of, seed, trait):
     assert verdict.kind == RIGHT, f"{recipe}: {verdict}"
 
 
+@pytest.mark.release
+@pytest.mark.parametrize("seed", [2159])
+def test_a_site_that_joins_just_before_an_end_catches_up(trace_of, seed):
+    recipe = drawn(seed)
+    assert [event.kind for event in recipe.events] == ["site joins"]
+    verdict = judge(recipe, trace_of(seed))
+    assert verdict.kind == RIGHT, f"{recipe}: {verdict}"
+
+
 def make_trace(
     batches=BATCHES, *, faults=(), absent=(), half=(), restarts_at=None, pace=1, **changes
 ):

@@ -18,6 +18,7 @@ from learner_client import Learner
 from learner_client.data import walker as walking
 from learner_client.data.walker import Walker
 from learner_client.integrations.loading import FleetBatchSampler
+from learner_client.services.gradients import Gradients
 from tests.support.learner.learner_kit import make_settings
 from tests.support.synchronizer.fake_learner import serving
 
@@ -160,6 +161,39 @@ async def test_nor_does_a_restarted_scripts_step_that_begins_with_a_stand_in(run
 
     await run(script)
     await run(script)
+
+
+@pytest.mark.asyncio
+async def test_a_stand_ins_gradient_reaches_no_step(run):
+    def pass_twice(learner):
+        return (x for _ in range(2) for x in learner.batches(DataLoader(ROWS, 4)))
+
+    def restarted(learner, loop):
+        for _ in itertools.islice(pass_twice(learner), 3):  # The first is the stand-in.
+            loop.model(torch.ones(1, 1)).sum().backward()
+        assert loop.model[1].bias.grad.tolist() == [2] * 4
+
+    await run(lambda learner, loop: loop.train(pass_twice(learner), 14))
+    await run(restarted)
+
+
+@pytest.mark.parametrize("has_stepped", [False, True])
+@pytest.mark.parametrize("is_zeroed", [False, True])
+def test_a_stand_in_leaves_the_gradients_that_await_their_step(has_stepped, is_zeroed):
+    model = nn.Linear(1, 1)
+    gradients = Gradients(model)
+    gradients.before_batch()
+    model(torch.ones(1)).backward()
+    if has_stepped:
+        gradients.on_step()
+    for _ in range(2):
+        gradients.before_stand_in()
+        model(torch.ones(1)).backward()
+    if is_zeroed:
+        model.zero_grad()
+    gradients.before_batch()
+    model(torch.ones(1)).backward()
+    assert model.bias.grad.item() == (1 if has_stepped else 2)
 
 
 @pytest.mark.asyncio
