@@ -270,6 +270,8 @@ class LearnerCallback:
         self._steps_per_global_step = run.sync_interval / num_fragments
         self._max_steps = math.inf
         self._has_warned_of_limit = False
+        self._warning_if_idle = ""
+        """Raised at the trainer's end, unless it has taken a step."""
         self._driver = ScheduleDriver(may_jump=True)
         self._schedules: list[tuple[FleetSchedule, float]] = []  # Each with its period.
         self._followers: list[Callable[[float], None]] = []
@@ -569,11 +571,13 @@ class LearnerCallback:
         if recorded is not None and recorded.branch_step == own.branch_step:
             # This trainer is the recorded one, a stage that came before it, or a new one.
             finding = role_of(recorded, start)
-            if finding.doubt:
-                self._trainer_record.warn(Reason.TRAINER_LENGTH, f"{finding.doubt}; {STAGE_ADVICE}")
+            doubt = finding.doubt and f"{finding.doubt}; {STAGE_ADVICE}"
             count = continued(recorded, start, finding.role)
-            if self._sets_length and finding.role is not Role.PASSED:
+            if self._sets_length and count.is_complete and finding.role is not Role.PASSED:
                 count = replace(count, is_complete=False)  # Only the leases know what is left.
+                self._warning_if_idle = doubt
+            elif doubt:
+                self._trainer_record.warn(Reason.TRAINER_LENGTH, doubt)
         else:
             count = self._begin_count(recorded, start)
         if count.is_complete:
@@ -649,6 +653,8 @@ class LearnerCallback:
 
     def _end_stage(self) -> None:
         """Notes that the trainer has ended without an error, so a further one is no restart."""
+        if self._warning_if_idle:
+            self._trainer_record.warn(Reason.TRAINER_LENGTH, self._warning_if_idle)
         # A trainer whose checkpoint was already complete may end without ever getting a count.
         count = self._count or self._recorded_count or Count()
         self._ended.append(replace(count, totals=self._leased.totals if self._leased else {}))
@@ -685,6 +691,7 @@ class LearnerCallback:
         learner = self.learner
         leased = self._leased
         is_last &= not self._sets_length
+        self._warning_if_idle = ""
         if self._count is not None:
             count = self._update_place(replace(self._count, is_complete=is_last))
             count = count if leased is None else leased.update_place(count)

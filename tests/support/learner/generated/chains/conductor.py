@@ -25,8 +25,9 @@ def trace_in(folder, recipe, hub):
 def _trace_mode(folder, recipe, mode, hub):
     settings = recipe.run_settings | ({"data_mode": mode} if mode == "shards" else {})
     trace = _trace_run(folder / "run", recipe, settings, hub)
-    # With leases, any further loader over the same data continues it.
-    if recipe.rereads_data or (mode == "leases" and "batch" in recipe.stages):
+    # With leases, any further loader over the same data continues it, and the run shuffles.
+    has_other_order = "batch" in recipe.stages or recipe.is_shuffled_by_trainer
+    if recipe.rereads_data or (mode == "leases" and has_other_order):
         calm = dataclasses.replace(recipe, interruptions=())
         trace["undisturbed"] = _trace_run(folder / "undisturbed", calm, settings, hub)["events"]
     return trace

@@ -95,7 +95,7 @@ class Job:
         if self._committed is None:
             self._committed = self._hub.settle(0, 0)
             self._num_missed = self._committed - learner.status.num_updates
-        elif (is_due := self._committed < self.num_steps // ROUND_STEPS) or is_hit:
+        elif (is_due := self._is_round_due()) or is_hit:
             self._committed = self._hub.settle(learner.local_step, self._committed + is_due)
             num_due = self._committed - self._num_missed
             wait_for(lambda: learner.status.num_updates >= num_due, "an update", poll_s=0.002)
@@ -106,6 +106,13 @@ class Job:
         os.kill(os.getpid(), signal.Signals[name])
         if self.recipe.trainer != "lightning":  # Its own handler has run by now.
             wait_for(lambda: learner.status.detail == "SIGTERM", "the drain", poll_s=0.001)
+
+    def _is_round_due(self):
+        """A meeting's rounds merge only the steps before it, so they replace no later round."""
+        before, (_, self._committed) = self._committed, self._hub.get_version()
+        has_met = self._committed > before
+        is_behind = self._committed < self.num_steps // ROUND_STEPS
+        return is_behind or not (has_met or self.num_steps % ROUND_STEPS)
 
     def _hook_last(self, optimizer, *_):
         """A step has the rate that all other hooks before it have left."""

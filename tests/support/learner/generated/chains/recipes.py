@@ -138,6 +138,12 @@ class Recipe:
         return "batch" in self.stages and has_further_learner and is_left_alone
 
     @property
+    def is_shuffled_by_trainer(self):
+        """Whether the trainer shuffles data that the script has given in a fixed order."""
+        is_ordered = self.loader not in ("stream", "distributed", *ENDLESS, *SEEDED_BY_CHANCE)
+        return self.trainer == "huggingface" and is_ordered
+
+    @property
     def needs_extras(self):
         return self.trainer != "own loop" or self.loader == "sharded"
 

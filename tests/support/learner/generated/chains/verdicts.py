@@ -5,7 +5,8 @@ sync's worth. Only a script that `Recipe.rereads_data` has its samples compared
 with those of an undisturbed run with a learner.
 
 Each script runs on a fixed shard, and again with leases, which are the default. There the run
-chooses the shuffle, and each interruption may repeat the steps of its own sync.
+chooses the shuffle, and each interruption may repeat the steps of its own sync. If a trainer
+shuffles, the order must be that of an undisturbed run, and the counts those of the oracle.
 """
 
 from __future__ import annotations
@@ -34,9 +35,15 @@ def judge_run(recipe, trace, expected, *, is_leased):
         return Verdict(FAILED, [errors[0]["error"][:300]], warnings)
     steps, planned = _having(events, "samples"), _having(expected, "samples")
     calm = _having(trace.get("undisturbed", ()), "samples")
+    is_any_order = recipe.loader in SEEDED_BY_CHANCE or (
+        is_leased and recipe.loader == "distributed"
+    )
+    references = [(calm or planned, _distance_in_any_order if is_any_order else _distance)]
+    if calm and "batch" not in recipe.stages:  # Only the shuffle may differ from the oracle's.
+        references.append((planned, _distance_in_any_order))
     differences = [
         *_step_differences(steps, planned),
-        *_sample_differences(recipe, steps, calm or planned, is_leased),
+        *(x for each in references for x in _sample_differences(recipe, steps, *each, is_leased)),
         *_rate_differences(steps, planned),
         *_file_differences(recipe, events, expected),
     ]
@@ -52,13 +59,9 @@ def _step_differences(steps, planned):
         yield f"{len(steps)} steps instead of {len(planned)}"
 
 
-def _sample_differences(recipe, steps, planned, is_leased):
+def _sample_differences(recipe, steps, planned, distance, is_leased):
     """Compares the samples so far after every step, so that a later epoch hides no fault."""
     trained, wanted = Counter(), Counter()
-    is_any_order = recipe.loader in SEEDED_BY_CHANCE or (
-        is_leased and recipe.loader == "distributed"
-    )
-    distance = _distance_in_any_order if is_any_order else _distance
     worst, worst_step = 0, 0
     for number, (step, plan) in enumerate(zip(steps, planned, strict=False), 1):
         trained.update(step["samples"])
