@@ -841,6 +841,8 @@ class Participant(ABC):
         except BaseException:
             self._leave("gave up joining")
             raise
+        if not self._view.finished:  # The run may end before this learner's first step.
+            self._stepping_thread = threading.get_ident()
         self._hooks.attach(lambda num_tokens: self._step(num_tokens, None, None))
         self._stepped_at = self._meter.joined(entered_at=entered_at)
 

@@ -40,7 +40,7 @@ def test_a_fleet_merges_its_samples_once_through_faults(trace_of, seed, trait):
 
 
 @pytest.mark.release
-@pytest.mark.parametrize("seed", [2159])
+@pytest.mark.parametrize("seed", [2159, 2165])
 def test_a_site_that_joins_just_before_an_end_catches_up(trace_of, seed):
     recipe = drawn(seed)
     assert [event.kind for event in recipe.events] == ["site joins"]

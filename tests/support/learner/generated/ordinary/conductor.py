@@ -190,10 +190,8 @@ class Conductor:
 
     def _await_join(self, job):
         def has_joined():
-            # A peer copies its state at the end of a step. No round follows, because its update
-            # would overwrite the first step of the site that it has left out.
-            for peer in list(self._jobs.values()) if self._hub.awaits_donor() else ():
-                self._step(peer)
+            if self._hub.awaits_donor():  # A peer copies its state at the end of a step.
+                self._train_round()
             is_stepping = job.requests or job is not self._jobs.get(job.site.name)
             return is_stepping or job.await_news_while_busy()
 
