@@ -18,6 +18,7 @@ from learner_client import Learner
 from learner_client.integrations.loading import FleetBatchSampler, ShardedStream
 from tests.support.learner.generated.chains import own_loop, plain
 from tests.support.learner.generated.chains.recipes import NUM_STEPS, ROUND_STEPS
+from tests.support.learner.generated.rounds import SYNC_STEPS
 from tests.support.learner.ordinary_scripts import seed_all
 
 _REAL = types.SimpleNamespace(
@@ -108,11 +109,13 @@ class Job:
             wait_for(lambda: learner.status.detail == "SIGTERM", "the drain", poll_s=0.001)
 
     def _is_round_due(self):
-        """A meeting's rounds merge only the steps before it, so they replace no later round."""
+        if self.recipe.length == "rounds":  # The oracle's length counts on this many rounds.
+            return self._committed < self.num_steps // ROUND_STEPS
+        # The rounds of a last sync merge only the steps before it, so they replace no later round.
         before, (_, self._committed) = self._committed, self._hub.get_version()
-        has_met = self._committed > before
+        has_synced = self._committed - before >= SYNC_STEPS // ROUND_STEPS
         is_behind = self._committed < self.num_steps // ROUND_STEPS
-        return is_behind or not (has_met or self.num_steps % ROUND_STEPS)
+        return not has_synced and (is_behind or not self.num_steps % ROUND_STEPS)
 
     def _hook_last(self, optimizer, *_):
         """A step has the rate that all other hooks before it have left."""
