@@ -287,7 +287,9 @@ class Pusher:
         outcome = "ACCEPTED" if accepted else str(reason_of(response.reason))
         self._record_result(work.answer.stamp, accepted=accepted, outcome=outcome)
         if not accepted:
-            self._link.exchange.on_push_rejected(work, is_harmful=outcome in HARMFUL)
+            # The leader or incarnation before may have accepted an attempt whose answer was lost.
+            if outcome not in REJOIN and outcome not in LEAVES:
+                self._link.exchange.on_push_rejected(work, is_harmful=outcome in HARMFUL)
             self._on_rejected(header, response)
             return
         if response.reason == Reason.DUPLICATE:

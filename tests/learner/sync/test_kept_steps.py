@@ -157,12 +157,15 @@ async def test_weights_that_no_step_has_moved_stay_exact_through_a_missed_round(
         assert torch.equal(local_vector(run.learner, 1), published.bfloat16().float())
 
 
-@pytest.mark.parametrize("is_answered", [True, False])
-async def test_an_outage_after_a_push_keeps_the_later_steps_and_never_the_pushed_ones(is_answered):
+@pytest.mark.parametrize("answer", ["accepted", "lost", "of a later leader"])
+async def test_an_outage_after_a_push_keeps_the_later_steps_and_never_the_pushed_ones(answer):
     async with running() as run:
-        run.service.hold_pushes = not is_answered
+        run.service.hold_pushes = answer == "lost"
+        if answer == "of a later leader":
+            run.service.answer_pushes_with = Reason.STALE_TERM
         run.service.pull(NAME, 1, 1)
         await until(lambda: run.learner._session.exchange.pushed_copy(1))
+        await until(lambda: run.learner.status.pushes or answer == "lost")
         run.step()
         await run.publish(1)
         published = await run.publish(5)
