@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from statistics import median
+from itertools import pairwise
+from statistics import fmean, median_low
 from typing import Final
 
 WINDOW_ROUNDS: Final = 5
@@ -37,6 +38,11 @@ class Slowdown:
         )
 
 
+def _median_of_pairs(times_s: Sequence[float]) -> float:
+    """Ignores a single hiccup, but not two rounds in flight that wait long and briefly in turn."""
+    return median_low(map(fmean, pairwise(times_s)))
+
+
 @dataclass(slots=True)
 class SlowMeter:
     """Calls a process slow if the rounds fall behind their plan, and mostly wait for it.
@@ -46,7 +52,7 @@ class SlowMeter:
         slowdown: the latest verdict; None if the process is not slow.
     """
 
-    average: Callable[[Sequence[float]], float] = median
+    average: Callable[[Sequence[float]], float] = _median_of_pairs
     slowdown: Slowdown | None = None
     _waits_s: list[float] = field(default_factory=list)
     _intervals_s: list[float] = field(default_factory=list)
