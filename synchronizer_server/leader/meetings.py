@@ -117,9 +117,11 @@ class Meetings:
         """Whether no unpublished round has a resting learner's work, and the next wants none."""
         rounds = self._state.rounds
         name = learner.learner_id
+        if any(name in round_.pending for round_ in rounds):
+            return False  # A pull has taken its fragment off those that it owes.
         # A round behind one that still collects cannot commit, and no step may come to end that.
         before = itertools.takewhile(lambda round_: not round_.collecting, rounds)
-        if any(name in round_.pending or name in round_.accepted for round_ in before):
+        if any(name in round_.accepted for round_ in before):
             return False
         collecting = (round_.global_step for round_ in rounds if round_.collecting)
         next_step = next(collecting, self._state.last_opened + 1)

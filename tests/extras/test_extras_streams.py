@@ -10,7 +10,7 @@ import pytest
 from torch.utils.data import DataLoader
 
 from decoupled_diloco.settings import RunSettings
-from learner_client import UsageError
+from learner_client import Learner, UsageError
 from learner_client.data.sources import SourceCounts
 from learner_client.integrations.loading import ShardedStream
 
@@ -31,12 +31,16 @@ def corpus(tmp_path):
     return make
 
 
+class Placed(SimpleNamespace):
+    rank_shard = Learner.rank_shard
+
+
 def share(source, shard, rank=0, num_ranks=1, data_mode="leases", **options):
     """Returns the stream of one rank in a run of two learners."""
-    learner = SimpleNamespace(
+    learner = Placed(
         settings=RunSettings(num_learners=2, data_mode=data_mode),
         shard=shard,
-        rank_shard=(shard + 2 * rank, 2 * num_ranks),
+        _share=(shard + 2 * rank, 2 * num_ranks),
         _position=SimpleNamespace(sources=SourceCounts(pytest.fail)),
     )
     return ShardedStream(source, learner, samples_per_step=1, **options)
