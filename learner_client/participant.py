@@ -953,6 +953,8 @@ class Participant(ABC):
             self._transfers.release()
             if self._session is not None:
                 self._session.close(reason, timeout_s)
+                if self._weights is not None:
+                    self._weights.release()
                 has_ended = reason == SCRIPT_ENDED and not termination.is_requested()
                 has_met = has_ended and self._passes.is_complete
                 self._ending.on_left(self._session, has_script_ended=has_ended, has_met=has_met)

@@ -156,6 +156,12 @@ class ReplacedWeights(WeightObserver):
         """Removes the hooks of a script that has taken no step."""
         self._hooks.close()
 
+    def release(self) -> None:
+        """Frees the samples on the devices, and follows no tensor any more."""
+        self._names = self._all_names = []
+        self._expected = []
+        self._before_step = []
+
     def _sample(self) -> list[Tensor]:
         """Copies elements of the followed weights, on their devices and in the model's precision.
 

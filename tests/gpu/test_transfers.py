@@ -157,6 +157,11 @@ def test_a_device_keeps_the_delayed_steps_with_the_same_bits_as_the_host(on_devi
     on_device.run(kept_steps, on_device.device, is_subclass)
 
 
+def leave_out_samples(learner) -> None:
+    """The few weights that a learner samples are as large as the fragments of these models."""
+    learner._weights.release()
+
+
 def peaks_with_kept_steps() -> list[float]:
     count, size, numbers = 12, 32 * 32, standin.numbers
     model = nn.Sequential(*(nn.Linear(32, 32, bias=False) for _ in range(count))).cuda()
@@ -167,6 +172,7 @@ def peaks_with_kept_steps() -> list[float]:
     ):
         service, counts = server.service, learner._session.exchange.counts
         server.wait(lambda: NAME in service._down)
+        leave_out_samples(learner)
         learner.step(num_tokens=1)
         for first in range(1, 9, 2):
             for step in (first, first + 1):
@@ -233,7 +239,7 @@ def test_only_the_first_updates_are_pinned_ahead(on_standin):
     assert on_standin.run(stage_all) == [[True] * MAX_STAGED + [False]]
 
 
-def peaks_by_state() -> dict[str, list[float]]:
+def peaks_by_state(recipe: str) -> dict[str, list[float]]:
     count, size, numbers = 48, 32 * 32, standin.numbers
     model = nn.Sequential(*(nn.Linear(32, 32, bias=False) for _ in range(count))).cuda()
     peaks, idle, rounds = {}, numbers.memory, iter(range(1, 1000))
@@ -252,11 +258,12 @@ def peaks_by_state() -> dict[str, list[float]]:
         peaks[state] = [x / (4 * size) for x in (numbers.peak - idle, numbers.pinned)]
 
     with (
-        served(num_fragments=count, sync_interval=count, overlap=2) as server,
+        served(num_fragments=count, sync_interval=count, overlap=2, recipe=recipe) as server,
         Learner(model, learner_id=NAME, address=server.address, check_updates=False) as learner,
     ):
         service = server.service
         server.wait(lambda: NAME in service._down)
+        leave_out_samples(learner)
         run("steady", num_steps=5, num_updates=1)
         run("no rounds", num_steps=10, num_updates=0)
         run("catching up", num_steps=1, num_updates=count)
@@ -273,8 +280,10 @@ def peaks_by_state() -> dict[str, list[float]]:
     return peaks
 
 
-def test_memory_in_flight_keeps_its_bound_in_every_state_of_the_fleet(on_standin):
-    (peaks,) = on_standin.run(peaks_by_state)
+@pytest.mark.parametrize("recipe", ["classic", "fast"])
+def test_memory_in_flight_keeps_its_bound_in_every_state_of_the_fleet(on_standin, recipe):
+    (peaks,) = on_standin.run(peaks_by_state, recipe)
     for state, (on_device, pinned) in peaks.items():
         assert 0 < on_device <= most_on_device(), peaks
-        assert 0 < pinned <= most_pinned(2, span=10 if "slower" in state else 1), peaks
+        span = 10 if "slower" in state else 1
+        assert 0 < pinned <= most_pinned(2, span, keeps_steps=recipe == "fast"), peaks
