@@ -282,7 +282,10 @@ class Session:
             self._wake()
             self.states.serve_peer()
 
-        if is_last and self.view.draining and self.grant.settings.data_mode == "leases":
+        run = self.grant.settings
+        # Rounds without new steps would shorten a run whose length is counted in rounds.
+        may_deliver = run.data_mode == "leases" and not run.total_global_steps
+        if is_last and self.view.draining and may_deliver:
             deliver(self.exchange, self.data, cross, self._last_sync_s)
         offline_s = self._join_timeout_s
         return rest(self.exchange, self.data, cross, is_last=is_last, offline_s=offline_s)
