@@ -47,7 +47,7 @@ from learner_client.services.schedule_driver import (
     rewind,
 )
 from learner_client.services.script import Script
-from learner_client.services.spans import find_end, find_span, is_deepspeeds, is_spent
+from learner_client.services.spans import DEEPSPEED_MODULE, find_end, find_span, is_spent
 
 _KEY: Final = "own_schedule"
 _RATE_TOLERANCE: Final = 0.05
@@ -307,14 +307,9 @@ class OwnSchedule:
     def _find_schedulers(self) -> dict[str, Any]:
         """Returns the outermost schedulers of the optimizers, by names that outlast a restart."""
         # An optimizer does not know its schedulers. This search takes about 0.1 s, once.
-        objects = gc.get_objects()
-        examples = {type(each): each for each in objects}
-        kinds = {
-            kind
-            for kind, example in examples.items()
-            if issubclass(kind, LRScheduler) or is_deepspeeds(example)
-        }
-        found = {id(each): each for each in objects if type(each) in kinds}
+        # A list of all objects would include a tuple that another thread builds, and break that.
+        kinds = _list_scheduler_classes()
+        found = {id(each): each for each in gc.get_referrers(*kinds) if type(each) in kinds}
         found |= {id(each): each for each in self._stateful}  # They may lie behind `gc.freeze`.
         parts = {id(part) for each in found.values() for part in parts_of(each)}
         named: dict[str, Any] = {}
@@ -392,3 +387,15 @@ class OwnSchedule:
                 f"at {rate:.3g}; compute it from learner.progress instead of a counter of the "
                 "script, or use a scheduler of torch.optim",
             )
+
+
+def _list_scheduler_classes() -> set[type]:
+    """Returns PyTorch's and DeepSpeed's scheduler classes, with all that derive from them."""
+    roots = object.__subclasses__()
+    kinds = [
+        LRScheduler,
+        *(kind for kind in roots if getattr(kind, "__module__", "") == DEEPSPEED_MODULE),
+    ]
+    for kind in kinds:
+        kinds.extend(kind.__subclasses__())
+    return set(kinds)

@@ -20,6 +20,8 @@ _NUM_PROBES: Final = 256
 Factor = Callable[[int], float]
 """The function of a ``LambdaLR``."""
 
+DEEPSPEED_MODULE = "deepspeed.runtime.lr_schedules"
+
 
 def find_span(scheduler: LRScheduler, trainer_steps: int | None = None) -> Span | None:
     """Returns the phases of a schedule, or None if it is endless or its end is unknown.
@@ -147,4 +149,4 @@ def is_spent(scheduler: LRScheduler, step: int) -> bool:
 
 def is_deepspeeds(scheduler: object) -> bool:
     """Whether a scheduler is DeepSpeed's: no ``LRScheduler``, and a function of the step alone."""
-    return any(x.__module__ == "deepspeed.runtime.lr_schedules" for x in type(scheduler).__mro__)
+    return any(x.__module__ == DEEPSPEED_MODULE for x in type(scheduler).__mro__)
