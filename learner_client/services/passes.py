@@ -161,20 +161,18 @@ class Passes:
             # They may hold pairs, as for zip(), which separate leases would tear apart.
             for other in sorted(alike, key=lambda other: other.number):
                 other.record()
-        elif call.is_trainers or not self._is_evaluating:
+        elif not self.is_evaluation(call):
             is_restarting = self.script.position.is_restarting
             call.cursor = self._divider.open(
                 call.loader, call.shuffle_seed, is_restarting=is_restarting
             )
-        else:  # An evaluation reads all its batches, and trains none.
-            call.epochs = 0.0
         if call.cursor is None:
             call.record()
 
-    @property
-    def _is_evaluating(self) -> bool:
+    def is_evaluation(self, call: Call[T]) -> bool:
+        """Whether a call that begins now trains none of its batches, and so must read them all."""
         has_left_training = self._has_trained_so and not self._is_in_training_mode
-        return has_left_training or not torch.is_grad_enabled()
+        return not call.is_trainers and (has_left_training or not torch.is_grad_enabled())
 
     @property
     def _is_in_training_mode(self) -> bool:
@@ -293,6 +291,8 @@ class Call(Cursor[T]):
         if self.cursor is None:
             passes.divide(self)
         assert self.cursor is not None, "chosen"
+        if isinstance(self.cursor, Reader) and passes.is_evaluation(self):
+            self.epochs = 0.0  # Its passes are no part of the run's length.
         self.cursor.check()
         self.cursor.begin()
         passes.has_length |= bool(self.epochs)

@@ -16,6 +16,7 @@ from decoupled_diloco.v1 import admin_pb2, admin_pb2_grpc
 from diloco_fleet.local.plan import free_ports
 
 NUM_SAMPLES = 640
+STAND_IN = "the loop gets one batch, whose step is undone"
 SCRIPT = f"""
 import os
 import torch
@@ -74,12 +75,13 @@ def test_all_exit_with_0_the_status_is_complete_and_the_model_is_exported(tmp_pa
         learners = [start_learner(name) for name in "ab"]
         if kind == "dataset":
             hub.wait_until(lambda: status_at(address).seconds_left > 0, "a time that is left")
-        lines = [line.split() for x in learners for line in x.finish().splitlines()]
+        outputs = [x.finish() for x in learners]
         evaluator.finish()
         status = status_at(address)
         # A learner that starts after the end, as with another `up`, trains nothing.
-        lines += [line.split() for line in start_learner("c").finish().splitlines()]
+        assert STAND_IN in start_learner("c").finish()
 
+    lines = [line.split() for x in outputs if STAND_IN not in x for line in x.splitlines()]
     trained = [int(x) for line in lines if line[:1] == ["samples"] for x in line[1:]]
     assert sorted(trained) == list(range(NUM_SAMPLES))
     assert status.state == "complete"

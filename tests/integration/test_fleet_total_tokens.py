@@ -26,7 +26,8 @@ def test_the_shipped_trainer_decays_to_the_last_token_and_replays(tmp_path):
         assert fleet.files.model.is_dir()
         rounds = fleet.rounds()
         assert rounds[0]["run_tokens"] < 16_000 <= rounds[-1]["run_tokens"]
-        assert all(sum(x["weights"]) == x["tokens"] for x in rounds)
+        # Work that has missed a round weighs less than its tokens.
+        assert max(sum(x["weights"]) / x["tokens"] for x in rounds) == 1
         assert fleet.steps(0)[-1]["learning_rate"] < TrainSettings().learning_rate / 5
         fleet.start("--resume")
         assert fleet.wait() == 0

@@ -108,6 +108,7 @@ def train(tripwire, kind, address, folder, is_done) -> str:
             backward(inputs)
             overdue_at = time.monotonic() + 0.3
             while number == 5 and time.monotonic() < overdue_at:  # The watchdog looks closer.
+                optimizer.zero_grad(set_to_none=False)  # Their sum would make the model diverge.
                 backward(inputs)
             optimizer.step()
             optimizer.zero_grad()
