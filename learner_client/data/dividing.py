@@ -2,7 +2,7 @@
 
 The data becomes a source that is named by a fingerprint of its contents. Sites that hold the same
 data thus share one source, and each trains what it leases of it. A site with data of its own, or
-with a part that its script has cut out, has a source to itself and reads all of it. Nobody has to
+with a part that its script has cut out, has a source to itself and reads all of it. No site has to
 know the other sites, or wait for them.
 
 A position in the source stands for one of three things:

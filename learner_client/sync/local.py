@@ -49,7 +49,7 @@ def local_settings(
             Reason.CONFIG_CONFLICT,
             'settings are for mode="local"; give those of a fleet to its synchronizer',
         )
-    return replace(settings, data_mode="shards")  # Nobody could lease it anything.
+    return replace(settings, data_mode="shards")  # It has no leader to lease from.
 
 
 class LocalExchange(Exchange):

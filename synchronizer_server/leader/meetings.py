@@ -80,7 +80,7 @@ class Meetings:
         response.has_met = bool(meeting) and self._is_over(meeting, learner)
 
     def on_ended(self, learner_id: str, incarnation: Incarnation) -> None:
-        """Records that a script has ended by itself, so that nobody waits for its restart."""
+        """Records that a script has ended by itself, so that no meeting awaits its restart."""
         self._places[learner_id] = _Place(incarnation, meeting=MAX_COUNT, has_synced=True)
 
     def _add_goals(self, stated: pb.ScriptPlace) -> None:
@@ -141,7 +141,7 @@ class Meetings:
             return True  # It is about to go live.
         if state.data is not None and state.data.has_leases(learner.learner_id):
             return True  # They expire soon, and then go to the others.
-        # Nobody else can do the work of a site with data of its own, so it gets time to restart.
+        # A site with data of its own cannot be replaced, so it gets time to restart.
         covered = (self._place_of(peer).sources for peer in state.roster.live())
         own = place.sources
         if not own and learner.incarnation.term < state.term and state.data is not None:
