@@ -25,7 +25,8 @@ class Gradients:
     def before_batch(self) -> None:
         """Undoes the stand-ins since the last batch that is to be trained."""
         self._is_accumulating = True
-        kept, self._kept = self._kept, None
+        kept = self._kept
+        self._kept = None
         if kept is None:
             return
         for parameter in self._list_parameters():

@@ -391,8 +391,8 @@ class OwnSchedule:
 
 def _list_scheduler_classes() -> set[type]:
     """Returns PyTorch's and DeepSpeed's scheduler classes, with all that derive from them."""
-    roots = object.__subclasses__()
-    kinds = [
+    roots: list[type] = object.__subclasses__()
+    kinds: list[type] = [
         LRScheduler,
         *(kind for kind in roots if getattr(kind, "__module__", "") == DEEPSPEED_MODULE),
     ]
