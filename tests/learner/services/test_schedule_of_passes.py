@@ -1,6 +1,7 @@
 """Learning rates in a run whose length is the script's passes over its data."""
 
 import contextlib
+import functools
 import math
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -10,6 +11,7 @@ import torch
 from torch.optim import lr_scheduler as schedulers
 from torch.utils.data import DataLoader
 
+from benchmarks.harness.polling import wait_for
 from learner_client import Learner, UsageError
 from learner_client.services.spans import find_end
 from tests.support.learner.learner_kit import descend, flat, make_model
@@ -46,6 +48,7 @@ class Site:
         self.scheduler = create(self.optimizer)
         self.options = {"address": fleet.address, "learner_id": name} if fleet else {}
         self.rates = {}
+        self.fleet = fleet
 
     def enter(self, **options):
         return Learner(self.model, self.optimizer, tokens_per_step=1, **self.options, **options)
@@ -58,14 +61,20 @@ class Site:
         self.rates.setdefault(epoch, []).append(self.optimizer.param_groups[0]["lr"])
         learner.wait_synced(0.2, global_step=learner.local_step // 4)  # Steps this fast outrun it.
 
+    def kill(self, learner):
+        """Ends the site once the leader has its last report, which is sent in the background."""
+        read = functools.partial(self.fleet.engine.positions.record_of, learner.shard)
+        wait_for(lambda: getattr(read(), "local_step", None) == learner.local_step)
+        learner.close("killed")
+        raise Killed
+
     def run(self, moves, *, killed_at=None, data=DATA, on_join=lambda: None, **options):
         with contextlib.suppress(Killed), self.enter(**options) as learner:
             on_join()
             for epoch in range(NUM_EPOCHS):
                 for index, _ in enumerate(learner.batches(data)):
                     if (epoch, index) == killed_at:
-                        learner.close("killed")
-                        raise Killed
+                        self.kill(learner)
                     self.step(learner, epoch)
                     if moves == "step":
                         self.scheduler.step()
