@@ -55,7 +55,7 @@ class Security:
         key: its private key.
         ca: certificates of the trusted authorities; None if no peer certificate is verified.
         token_file: file with the bearer token that this process presents.
-        insecure: allows plaintext to other machines.
+        insecure: allows plaintext to other machines and accounts.
 
     Attributes:
         cert: as given.

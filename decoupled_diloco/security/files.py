@@ -38,13 +38,21 @@ class WatchedFiles(Generic[T]):
     Args:
         paths: the files.
         make: builds the value from their contents; raises UsageError if they are invalid.
+        are_optional: whether a missing file counts as empty.
 
     Raises:
         UsageError: CONFIG_INVALID where a file cannot be read; and what ``make`` raises.
     """
 
-    def __init__(self, paths: Sequence[Path], make: Callable[[Sequence[bytes]], T]) -> None:
+    def __init__(
+        self,
+        paths: Sequence[Path],
+        make: Callable[[Sequence[bytes]], T],
+        *,
+        are_optional: bool = False,
+    ) -> None:
         self._paths = paths
+        self._are_optional = are_optional
         self._make = make
         self._lock = threading.Lock()
         self._spool = Spool(", ".join(map(str, paths)))
@@ -102,13 +110,16 @@ class WatchedFiles(Generic[T]):
 
     def _stat_files(self) -> tuple[tuple[int, ...], ...]:
         try:
-            found = [path.stat() for path in self._paths]
+            found = [path.stat() for path in self._paths if not self._is_absent(path)]
         except OSError as error:
             raise _unreadable(error) from error
         return tuple((x.st_dev, x.st_ino, x.st_mtime_ns, x.st_ctime_ns, x.st_size) for x in found)
 
     def _read(self) -> list[bytes]:
-        return [_content(path) for path in self._paths]
+        return [b"" if self._is_absent(path) else _content(path) for path in self._paths]
+
+    def _is_absent(self, path: Path) -> bool:
+        return self._are_optional and not os.path.lexists(path)
 
 
 def _content(path: Path) -> bytes:

@@ -31,6 +31,7 @@ from decoupled_diloco.rpc.channel import (
     parse_address,
     require_secure,
 )
+from decoupled_diloco.security.accounts import is_own
 from decoupled_diloco.security.credentials import PLAINTEXT, Security
 from decoupled_diloco.security.validity import ValidityMetrics
 from decoupled_diloco.telemetry.metrics import BUILD_INFO, MetricSpec, Sheet, counter, gauge
@@ -177,7 +178,7 @@ def serve_metrics(
     Args:
         address: ``host:port`` to listen on. Port 0 picks a free port, and None serves nothing.
         collector: the collector to serve, usually ``learner.metrics``.
-        insecure: whether to allow an address beyond loopback.
+        insecure: whether other machines and other accounts may read the metrics.
 
     Yields:
         The port, or None if ``address`` is None.
@@ -199,7 +200,7 @@ def serve_metrics(
     registry.register(collector)
     ProcessCollector(registry=registry)
     try:
-        server = _Server(target)
+        server = _Server(target, is_private=not insecure)
     except OSError as error:
         raise not_bound(target) from error
     server.set_app(make_wsgi_app(registry))
@@ -224,12 +225,14 @@ class _Server(socketserver.ThreadingMixIn, WSGIServer):
 
     Args:
         address: the address to listen on. Port 0 picks a free port.
+        is_private: whether to refuse other accounts.
     """
 
     daemon_threads = True
     request_queue_size = 64
 
-    def __init__(self, address: Address) -> None:
+    def __init__(self, address: Address, *, is_private: bool) -> None:
+        self.is_private = is_private
         self.is_local = is_loopback(address)
         self._open: dict[_Request, float] = {}
         self._asked: set[_Request] = set()
@@ -293,12 +296,16 @@ class _Handler(WSGIRequestHandler):
     server: _Server
 
     def parse_request(self) -> bool:
-        """Rejects non-local Host headers on a loopback address, to prevent DNS rebinding."""
+        """On loopback, rejects other accounts, and the foreign Host headers of DNS rebinding."""
         if not super().parse_request():
             return False
         self.server.mark_requested(self.connection)
         if self.server.is_local and not is_local_name(self.headers.get("Host", "")):
             self.send_error(HTTPStatus.MISDIRECTED_REQUEST, "use the host localhost or 127.0.0.1")
+            return False
+        ends = self.client_address[:2], self.connection.getsockname()[:2]
+        if self.server.is_private and not is_own(*ends):
+            self.send_error(HTTPStatus.FORBIDDEN, "other accounts need --http-insecure")
             return False
         return True
 

@@ -4,15 +4,24 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import ipaddress
 import logging
+import re
 import socket
 from collections.abc import Callable
 from typing import Final
 
 from aiohttp import web
 
-from decoupled_diloco.rpc.channel import Address, not_bound, parse_address, require_secure
-from synchronizer_server.http.application import DEFAULT_LIMITS, Limits, Pages
+from decoupled_diloco.errors import DilocoError
+from decoupled_diloco.rpc.channel import (
+    Address,
+    not_bound,
+    parse_address,
+    require_secure,
+)
+from decoupled_diloco.security.accounts import require_own
+from synchronizer_server.http.application import DEFAULT_LIMITS, Handler, Limits, Pages
 from synchronizer_server.http.facts import Sources
 
 logger = logging.getLogger(__name__)
@@ -21,6 +30,9 @@ _SEND_BUFFER_BYTES: Final = 256 * 1024
 """Kernel buffer size for a viewer that stops reading."""
 _BACKLOG: Final = 64
 _STOP_S: Final = 1.0
+_HEALTH_CHECKS: Final = ("/healthz", "/readyz")
+_PRIVATE_DOMAINS: Final = (".localhost", ".local", ".internal", ".svc")
+_PORT: Final = re.compile(r":\d+$")
 
 INSECURE_HTTP_HINT: Final = "pass --insecure or --http-insecure"
 """How to allow serving the page to other machines."""
@@ -37,7 +49,7 @@ class StatusPage:
         address: host:port to listen on; port 0 picks a free port.
         sources: the sources of the page's data.
         is_serving: returns False once the process is stopping.
-        insecure: whether plaintext is allowed beyond loopback.
+        insecure: whether other machines and other accounts may read the page.
         limits: limits on clients.
 
     Raises:
@@ -65,7 +77,12 @@ class StatusPage:
             on_stream=self._on_stream,
             limits=limits,
         )
-        self._runner = web.AppRunner(self.pages.application(), shutdown_timeout=_STOP_S)
+        self._is_private = not insecure
+        hosts = (parse_address(x).host for x in (address, sources.address))
+        self._names = {x.lower() for x in (*hosts, socket.gethostname())}
+        application = self.pages.application()
+        application.middlewares.append(self._admit)
+        self._runner = web.AppRunner(application, shutdown_timeout=_STOP_S)
         self._server: asyncio.Server | None = None
         self._starting = asyncio.Lock()
         self._open: dict[web.RequestHandler, asyncio.TimerHandle | None] = {}
@@ -102,6 +119,29 @@ class StatusPage:
             if timer is not None:
                 timer.cancel()
         self._open.clear()
+
+    @web.middleware
+    async def _admit(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+        """Refuses other accounts, and web sites that have pointed their name at this port."""
+        if self._is_private and request.transport and request.path not in _HEALTH_CHECKS:
+            try:
+                require_own(request.transport.get_extra_info("peername")[:2], self.address)
+            except DilocoError as error:
+                raise web.HTTPForbidden(text=error.message) from error
+        # Scrapers and probes may know this process by any name. On loopback, `Pages` is stricter.
+        is_probe = request.path in (*_HEALTH_CHECKS, "/metrics")
+        if not is_probe and not self._is_own_name(request.headers.get("Host", "")):
+            raise web.HTTPMisdirectedRequest(
+                text="use localhost, an IP address, or the host name that --advertise gives"
+            )
+        return await handler(request)
+
+    def _is_own_name(self, header: str) -> bool:
+        """Whether a Host header has an address, or a name that no outsider can register."""
+        host = _PORT.sub("", header).strip("[]").lower()
+        with contextlib.suppress(ValueError):
+            return bool(ipaddress.ip_address(host))
+        return host in self._names or "." not in host or host.endswith(_PRIVATE_DOMAINS)
 
     def _connected(self) -> asyncio.BaseProtocol:
         server = self._runner.server

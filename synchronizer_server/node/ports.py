@@ -11,14 +11,15 @@ import grpc
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from decoupled_diloco import open_files
-from decoupled_diloco.rpc.channel import add_port, server_options
+from decoupled_diloco.rpc.channel import Address, add_port, parse_address, server_options
 from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.security.tokens import KnownTokens
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1.probe_pb2_grpc import add_ProbeServiceServicer_to_server
 from synchronizer_server.rpc.access import REFLECTION_RULES, RULES, SHARD_RULES
-from synchronizer_server.rpc.deny_list import DenyList
-from synchronizer_server.rpc.guard import Guard, identify_by
+from synchronizer_server.rpc.answers import Context
+from synchronizer_server.rpc.deny_list import deny_list_of
+from synchronizer_server.rpc.guard import Guard, identify_by, require_own_caller
 from synchronizer_server.rpc.limits import PeerLimits, backlog_options
 from synchronizer_server.rpc.refusals import Refusals
 from synchronizer_server.service.health import BoundedHealth
@@ -83,9 +84,11 @@ class Ports:
     ) -> None:
         limits = PeerLimits(settings.peer_bounds(run.overlap), time.monotonic)
         tokens = None if settings.known_tokens is None else KnownTokens(settings.known_tokens)
-        denied = None if settings.denied_file is None else DenyList(settings.denied_file).check
+        denied = deny_list_of(settings.denied_file, security.cert)
         rules = SHARD_RULES if is_shard else RULES | REFLECTION_RULES
-        guard = Guard(identify_by(tokens), limits, refusals, denied, rules=rules)
+        is_private = not (security.is_tls or security.insecure)
+        identify = self._require_owner if is_private else identify_by(tokens)
+        guard = Guard(identify, limits, refusals, denied, rules=rules)
         options = server_options() + backlog_options(run.num_learners, run.overlap)
         self._file_limit = open_files.current_limit()
         self._max_connections = open_files.max_connections(self._file_limit)
@@ -95,6 +98,7 @@ class Ports:
         probes = ProbeService(identify_by(tokens), refusals, is_shard=is_shard)
         add_ProbeServiceServicer_to_server(probes, self.server)
         self.port = add_port(self.server, settings.address, security, by_token=tokens is not None)
+        self._address = Address(parse_address(settings.address).host, self.port)
         self._servers = [self.server]
         if settings.health_address is not None:
             self._servers.append(grpc.aio.server(options=server_options()))
@@ -138,6 +142,9 @@ class Ports:
                 await server.start()
             await server.stop(STOP_GRACE_S if self._has_started else None)
         self._has_started = True
+
+    def _require_owner(self, context: Context) -> None:
+        require_own_caller(context, self._address)
 
     def _check_certificates(self) -> None:
         """Warns of expiring certificates, even if no client connects or scrapes metrics."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
@@ -19,13 +20,16 @@ class DenyList:
 
     Args:
         path: the file; ``#`` begins a comment.
+        is_optional: whether the file may be missing, which denies no peer.
 
     Raises:
         UsageError: CONFIG_INVALID if the file cannot be read or has an invalid line.
     """
 
-    def __init__(self, path: Path) -> None:
-        self._files = WatchedFiles([path], lambda contents: _read(contents[0], path))
+    def __init__(self, path: Path, *, is_optional: bool = False) -> None:
+        self._files = WatchedFiles(
+            [path], lambda contents: _read(contents[0], path), are_optional=is_optional
+        )
 
     def check(self, identity: Identity) -> None:
         """Refuses a peer that is in the file.
@@ -40,6 +44,13 @@ class DenyList:
                 "and a certificate or token of its own",
                 identity=identity,
             )
+
+
+def deny_list_of(path: Path | None, cert: Path | None) -> Callable[[Identity], None] | None:
+    """Returns the check of a given file, or else of ``denied`` beside the server's certificate."""
+    if path is not None:
+        return DenyList(path).check
+    return None if cert is None else DenyList(cert.with_name("denied"), is_optional=True).check
 
 
 def _read(content: bytes, path: Path) -> frozenset[tuple[Role, str]]:

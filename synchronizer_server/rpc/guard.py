@@ -20,6 +20,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, 
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Any, Final
+from urllib.parse import unquote
 
 import grpc
 import grpc.aio
@@ -27,8 +28,10 @@ from google.protobuf.message import DecodeError
 
 from decoupled_diloco.codecs import CHUNK_BYTES, MAX_CHUNK_BYTES
 from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.rpc.channel import Address, parse_address
 from decoupled_diloco.rpc.raw_chunks import RawChunk, deserializer, parse_raw, serialize
 from decoupled_diloco.rpc.wire import malformed
+from decoupled_diloco.security.accounts import require_own
 from decoupled_diloco.security.identity import Identity, TokenRegistry, identify, require_learner
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1.buffers_pb2 import OfferBuffersRequest
@@ -128,8 +131,8 @@ class _Call:
 class Guard(grpc.aio.ServerInterceptor):
     """Applies the access rules and the per-peer limits.
 
-    Plaintext callers are anonymous and may call everything. Plaintext is served only on loopback or
-    with `--insecure`.
+    Plaintext callers are anonymous and may call everything. Without `--insecure`, plaintext is
+    served only on loopback, and only to the server's own account.
 
     Args:
         identify: identifies the caller.
@@ -242,7 +245,8 @@ class Guard(grpc.aio.ServerInterceptor):
             self._check_still(call)
             call.check_role()
         except DilocoError as error:
-            self._refusals.refused(method, error, name)
+            if error.reason is not Reason.UNAVAILABLE:  # The caller has gone.
+                self._refusals.refused(method, error, name)
             await refuse(context, error)
         self._note(call, str(peer), address)
         return call
@@ -403,6 +407,14 @@ def identify_by(tokens: TokenRegistry | None) -> Identify:
         return identify(context.auth_context(), context.invocation_metadata() or (), tokens)
 
     return identify_caller
+
+
+def require_own_caller(context: Context, server: Address) -> None:
+    """Refuses a caller of another account at a loopback address; raises as `require_own`."""
+    client = parse_address(unquote(context.peer()).partition(":")[2])
+    if server.host.lower() == "localhost":  # gRPC listens in both families.
+        server = Address("::1" if ":" in client.host else "127.0.0.1", server.port)
+    require_own(client, server)
 
 
 async def _next_bytes(stream: AsyncIterator[bytes]) -> bytes | None:

@@ -31,6 +31,7 @@ from learner_client.train.loop import train
 from learner_client.train.settings import TrainSettings
 from learner_client.train.stopping import StopRequest
 from learner_client.train.tokenizer import build_tokenizer
+from tests.support.accounts import as_another_account
 from tests.support.learner.learner_kit import NAME, make_model, make_settings
 from tests.support.learner.served_synchronizer import served
 
@@ -269,6 +270,19 @@ def test_a_name_from_elsewhere_that_leads_here_is_refused(host):
         caught.value.close()
         assert caught.value.code == 421
         Scrape(port)
+
+
+def test_another_account_scrapes_only_with_insecure():
+    collector = LearnerCollector(NAME, Exchange(NAME), OverheadMeter())
+    with as_another_account():
+        with serve_metrics("127.0.0.1:0", collector, insecure=True) as port:
+            Scrape(port)
+        with (
+            serve_metrics("127.0.0.1:0", collector) as port,
+            pytest.raises(urllib.error.HTTPError, match="403") as caught,
+        ):
+            Scrape(port)
+    caught.value.close()
 
 
 def test_a_silent_connection_is_closed(monkeypatch):

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import aiohttp
 import pytest
 
 from decoupled_diloco.errors import Reason, UsageError
@@ -20,6 +21,7 @@ from synchronizer_server.http.history import History
 from synchronizer_server.http.listener import StatusPage
 from synchronizer_server.http.metrics import Exposition, ProcessView
 from synchronizer_server.service.switchboard import Switchboard
+from tests.support.accounts import as_another_account
 from tests.support.messages import log_lines, mentions
 from tests.support.synchronizer.fake_learner import PATIENCE_S, make_settings
 from tests.support.synchronizer.page_kit import (
@@ -307,6 +309,35 @@ async def test_an_address_beyond_loopback_requires_insecure(tmp_path: Path) -> N
     assert "--insecure" in caught.value.message
     page = page_at("0.0.0.0:0", tmp_path, insecure=True)
     await page.stop()
+
+
+async def test_other_accounts_get_only_the_health_checks(tmp_path: Path) -> None:
+    async with viewing(sources_of(Switchboard(), History(), tmp_path)) as viewer:
+        with as_another_account():
+            for path in ("", "status.json", "events", "metrics"):
+                assert (await viewer.get(path))[0] == 403
+            assert (await viewer.get("healthz"))[0] == 200
+        assert (await viewer.get("status.json"))[0] == 200
+
+
+async def test_an_open_page_admits_other_accounts_but_no_foreign_name(tmp_path: Path) -> None:
+    sources = sources_of(Switchboard(), History(), tmp_path, address="hub.example.org:50051")
+    page = StatusPage("0.0.0.0:0", sources, is_serving=lambda: True, insecure=True)
+    await page.start()
+
+    async def status(host: str, path: str = "status.json") -> int:
+        url = f"http://127.0.0.1:{page.address.port}/{path}"
+        async with aiohttp.request("GET", url, headers={"Host": host}) as response:
+            return response.status
+
+    try:
+        with as_another_account():
+            for host in ("10.0.0.1:80", "[::2]", "standby:8080", "hub.a.svc", "HUB.example.org:1"):
+                assert await status(host) == 200
+        for host in ("evil.example:8080", "localhost.example", "10.0.0.1.example"):
+            assert (await status(host), await status(host, "metrics")) == (421, 200)
+    finally:
+        await page.stop()
 
 
 async def test_a_port_in_use_is_one_clear_error(tmp_path: Path) -> None:

@@ -10,7 +10,7 @@ import pytest
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.security.identity import Identity, Proof, Role
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
-from synchronizer_server.rpc.deny_list import DenyList
+from synchronizer_server.rpc.deny_list import DenyList, deny_list_of
 from tests.support.synchronizer.access_kit import as_, by_agent, drained, read, seeded
 from tests.support.synchronizer.fake_learner import (
     ACCEPTED,
@@ -43,6 +43,15 @@ def test_deny_list_applies_per_role_once_the_file_changes(tmp_path: Path) -> Non
     assert not is_denied(listed, OTHER)
     path.write_text("operator/mallory  # and nobody else\n")
     assert not is_denied(listed)
+
+
+def test_a_list_beside_the_certificate_applies_without_a_restart(tmp_path: Path) -> None:
+    check = deny_list_of(None, tmp_path / "tls.crt")
+    check(STOLEN)
+    (tmp_path / "denied").write_text("learner/a\n")
+    with pytest.raises(DilocoError, match="denied by an operator"):
+        check(STOLEN)
+    check(OTHER)
 
 
 @pytest.mark.parametrize("damage", ["gone", "nonsense", "bytes", "huge"])
