@@ -1,11 +1,12 @@
-"""Writes files atomically and converts disk errors to ``DilocoError``."""
+"""Writes files atomically, creates private folders, and converts disk errors to ``DilocoError``."""
 
 from __future__ import annotations
 
 import errno
 import os
+import stat
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
@@ -42,6 +43,24 @@ def storage_errors(path: Path, doing: str) -> Iterator[None]:
             f"{doing} {path} failed: {error.strerror or error}; {remedy}",
             path=path,
         ) from error
+
+
+def make_private_folder(path: Path) -> None:
+    """Creates a folder and its missing parents, which other accounts cannot enter.
+
+    Within a group's folder, which has the setgid bit or a default ACL, the group keeps the access
+    that the umask or the ACL gives it. A folder that exists keeps its permissions.
+
+    Raises:
+        OSError: as `Path.mkdir`.
+    """
+    if not path.parent.exists():
+        make_private_folder(path.parent)
+    is_shared = bool(path.parent.stat().st_mode & stat.S_ISGID)
+    # It may have no default ACL, this may not be Linux, or the path may lie in memory.
+    with suppress(OSError, AttributeError, TypeError):
+        is_shared |= bool(os.getxattr(path.parent, "system.posix_acl_default"))
+    path.mkdir(0o770 if is_shared else 0o700, exist_ok=True)
 
 
 def fsync_path(path: Path) -> None:

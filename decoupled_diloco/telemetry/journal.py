@@ -17,7 +17,7 @@ from typing import Final
 
 from decoupled_diloco.errors import DilocoError
 from decoupled_diloco.fault_points import wall as wall_clock
-from decoupled_diloco.files import storage_errors
+from decoupled_diloco.files import make_private_folder, storage_errors
 from decoupled_diloco.spool import Spool
 from decoupled_diloco.telemetry.segments import move_to_segment
 from decoupled_diloco.telemetry.summary import fold_old_segments
@@ -82,7 +82,7 @@ class Journal:
     def _open(self, path: Path) -> None:
         try:
             with storage_errors(path, "opening"):
-                path.parent.mkdir(parents=True, exist_ok=True)
+                make_private_folder(path.parent)
                 self._torn = _is_torn(path)
                 self._file = path.open("ab", buffering=0)
                 if path.is_file() and not path.is_symlink():

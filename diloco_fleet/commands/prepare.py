@@ -8,7 +8,7 @@ from pathlib import Path
 import click
 
 from decoupled_diloco.config.loading import click_options
-from decoupled_diloco.files import storage_errors, write_file
+from decoupled_diloco.files import make_private_folder, storage_errors, write_file
 from decoupled_diloco.recipes import OF_STORES
 from decoupled_diloco.settings import RunSettings
 from diloco_fleet.local.command_argument import TakesFiles
@@ -66,7 +66,7 @@ def command(
     resolved = resolve(flags, os.environ, config, default_run_id=files.root.name, stored=kept)
     resolved = resolved.leave_open(*OF_STORES)
     with storage_errors(files.root, "creating"):
-        files.root.mkdir(parents=True, exist_ok=True)
+        make_private_folder(files.root)
     run = resolved.run.value
     is_over = kept is not None and is_complete(files, run)
     ending = describe_completion(files, run, resolved.command) if is_over else ""

@@ -15,7 +15,7 @@ from rich.console import Console
 from rich.filesize import decimal
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
-from decoupled_diloco.files import storage_errors, write_file
+from decoupled_diloco.files import make_private_folder, storage_errors, write_file
 from decoupled_diloco.storage import presence
 from decoupled_diloco.text import printable
 from diloco_fleet.local.corpus_options import READING, as_prepared
@@ -41,7 +41,7 @@ def new_run(root: Path) -> Iterator[RunFiles]:
                 f"run directory {root} already exists; choose another --name, or --resume it",
                 path=root,
             )
-        root.mkdir(parents=True, exist_ok=True)
+        make_private_folder(root)
     try:
         yield RunFiles(root.resolve())
     except BaseException:
@@ -157,7 +157,7 @@ def write_run(files: RunFiles, resolved: Resolved) -> None:
     """
     with storage_errors(files.root, "writing"):
         for folder in (files.logs, files.metrics, files.store):
-            folder.mkdir(exist_ok=True)
+            make_private_folder(folder)
         write_file(files.config, resolved.to_toml())
         if not resolved.command:
             write_file(files.trainer, resolved.trainer.value.to_json() + "\n")

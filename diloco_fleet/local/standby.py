@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from decoupled_diloco.errors import Reason, UsageError
-from decoupled_diloco.files import storage_errors, write_file
+from decoupled_diloco.files import make_private_folder, storage_errors, write_file
 from decoupled_diloco.storage import presence
 from diloco_fleet.local.process import ProcessSpec
 from diloco_fleet.run_files import RunFiles
@@ -87,7 +87,7 @@ def plan_redis(
     """
     if url:
         return RedisPlan(url=url)
-    program = find_redis_server(environ, otherwise="give --redis redis://HOST:PORT")
+    program = find_redis_server(environ, otherwise="give --redis rediss://HOST:PORT")
     password = secrets.token_hex(_KEY_BYTES)
     process = ProcessSpec(
         name=REDIS,
@@ -112,7 +112,7 @@ def write_standby(files: RunFiles, redis: RedisPlan) -> None:
     write_key(files.key)
     with storage_errors(files.root, "writing"):
         if redis.config:
-            files.redis.mkdir(exist_ok=True)
+            make_private_folder(files.redis)
             write_file(files.redis_config, redis.config, mode=0o600)
 
 

@@ -6,7 +6,7 @@ import contextlib
 from collections.abc import Iterable
 from pathlib import Path
 
-from decoupled_diloco.files import storage_errors, write_file
+from decoupled_diloco.files import make_private_folder, storage_errors, write_file
 from decoupled_diloco.storage import objects, presence
 from decoupled_diloco.values.urls import Url
 
@@ -52,7 +52,7 @@ def make_parent(location: Location) -> None:
     """Creates the folder of a file."""
     if isinstance(location, Path):
         with storage_errors(location, "writing"):
-            location.parent.mkdir(parents=True, exist_ok=True)
+            make_private_folder(location.parent)
 
 
 def read_start(location: Location, num_bytes: int) -> bytes:

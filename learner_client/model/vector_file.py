@@ -16,7 +16,7 @@ import numpy as np
 import torch
 
 from decoupled_diloco import memory
-from decoupled_diloco.files import storage_errors
+from decoupled_diloco.files import make_private_folder, storage_errors
 from decoupled_diloco.kernels import Floats, bytes_of
 
 _LOG = logging.getLogger(__name__)
@@ -102,7 +102,7 @@ def file_for_model(num_parameters: int, folder: Path | None) -> VectorFile | Non
     if folder is None or num_bytes < MIN_FILED_BYTES:
         return None
     with storage_errors(folder, "creating"):
-        folder.mkdir(parents=True, exist_ok=True)
+        make_private_folder(folder)
         if shutil.disk_usage(folder).free >= 3 * num_bytes:
             return VectorFile(folder)
     _LOG.warning(

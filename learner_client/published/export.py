@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 import safetensors
 
 from decoupled_diloco.errors import Reason, UsageError
-from decoupled_diloco.files import fsync_path, storage_errors
+from decoupled_diloco.files import fsync_path, make_private_folder, storage_errors
 from decoupled_diloco.storage import objects
 from decoupled_diloco.values.urls import Url
 from learner_client.model.pretrained_files import CONFIG_FILE, TOKENIZER_FILES
@@ -151,7 +151,7 @@ def write_files(directory: Path | Url, contents: Mapping[str, objects.Blocks]) -
     with ExitStack() as stack:
         if isinstance(directory, Path):
             stack.enter_context(storage_errors(directory, "writing"))
-            directory.mkdir(parents=True, exist_ok=True)
+            make_private_folder(directory)
         commits = [
             stack.enter_context(_staged(directory / name, contents[name]))
             for name in sorted(contents, key=lambda name: name in _LAST_FILES)

@@ -22,7 +22,7 @@ import torch
 
 from decoupled_diloco.config.tables import from_table
 from decoupled_diloco.errors import Reason, UsageError
-from decoupled_diloco.files import storage_errors, write_atomically, write_file
+from decoupled_diloco.files import make_private_folder, storage_errors, write_atomically, write_file
 from decoupled_diloco.storage import objects
 from decoupled_diloco.values.urls import Url
 from learner_client.checkpoint.training_state import sha256_of
@@ -87,7 +87,7 @@ def export_model(
     """
     if isinstance(model, HFModel):
         with storage_errors(directory, "creating"):
-            directory.mkdir(parents=True, exist_ok=True)
+            make_private_folder(directory)
         write_atomically(directory / MODEL_FILE, model.save_weights)
         shape = _BUILT_BY_TRANSFORMERS | {name: getattr(model.config, name) for name in _SIZES}
     else:

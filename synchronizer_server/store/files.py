@@ -12,7 +12,7 @@ from typing import Final
 
 from decoupled_diloco import open_files
 from decoupled_diloco.errors import DilocoError, Reason
-from decoupled_diloco.files import NO_ROOM
+from decoupled_diloco.files import NO_ROOM, make_private_folder
 from decoupled_diloco.storage import presence
 from decoupled_diloco.storage.fragment_files import BLOCK_BYTES, LogEntry, checksum_of
 from decoupled_diloco.storage.range_files import RangeFile, read_facts
@@ -176,14 +176,14 @@ def sync_all(paths: set[Path]) -> None:
 
 
 def make_directory(path: Path) -> None:
-    """Creates a directory and its parents, durably; an existing one is fine.
+    """Creates a private directory and its parents, durably; an existing one is fine.
 
     Raises:
         DilocoError: as ``storage_errors``.
     """
     with storage_errors(path):
         missing = [p for p in (path, *path.parents) if not presence.exists(p)]
-        path.mkdir(parents=True, exist_ok=True)
+        make_private_folder(path)
     # Even if it exists, because its creator may have crashed before the fsync.
     for directory in {path, *missing}:
         sync_path(directory.parent)
