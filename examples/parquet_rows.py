@@ -13,6 +13,7 @@ import contextlib
 import fcntl
 import itertools
 import os
+import shutil
 from bisect import bisect_right
 from collections.abc import Iterator
 from pathlib import Path
@@ -36,13 +37,15 @@ class ParquetRows:
         pattern: a glob pattern or URL. Its files count in the order of their names.
         cache: a folder on this node, best in memory.
         cache_bytes: the limit on that folder. Give it twice the decoded size of the open blocks.
+            The cache takes at most half of its volume, so enlarge a container's /dev/shm to match.
     """
 
     def __init__(self, pattern: str, *, cache: str | Path, cache_bytes: int) -> None:
         self._pattern = pattern
         self._cache = Path(cache)
         (self._cache / "locks").mkdir(parents=True, exist_ok=True)
-        self._cache_bytes = cache_bytes
+        # A loader's workers pass their batches through /dev/shm too.
+        self._cache_bytes = min(cache_bytes, shutil.disk_usage(cache).total // 2)
         self._mapped: dict[str, Columns] = {}
         filesystem, root = fsspec.url_to_fs(pattern)
         self._listing = filesystem.glob(root, detail=True)

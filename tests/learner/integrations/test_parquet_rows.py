@@ -35,6 +35,13 @@ def test_unequal_files_count_in_order_and_the_cache_keeps_its_limit(tmp_path, nu
     assert rows[0]["id"] == 0
 
 
+def test_the_cache_leaves_half_of_a_small_volume_free(tmp_path, monkeypatch):
+    monkeypatch.setattr("shutil.disk_usage", lambda _: SimpleNamespace(total=4 * GROUP_BYTES))
+    rows = ParquetRows(write_files(tmp_path, [68]), cache=tmp_path / "cache", cache_bytes=4 << 30)
+    assert [x["id"] for x in rows] == list(range(68))
+    assert len(list(tmp_path.glob("cache/*.arrow"))) == 2
+
+
 def test_a_cache_does_not_serve_the_rows_of_a_replaced_file(tmp_path):
     for first in (0, 1000):
         pattern = write_files(tmp_path, [10 + first], first)
