@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import shlex
 from collections.abc import Iterator, Mapping
 from dataclasses import asdict
 from pathlib import Path
@@ -73,7 +74,8 @@ def command(
         )
     if tape is not None and recorded is not None:
         recorded.write(tape)
-        click.echo(f"`diloco replay {tape}` trains up to {outcome.num_steps:,} steps", err=True)
+        replay = shlex.join(("diloco", "replay", str(tape)))
+        click.echo(f"`{replay}` trains up to {outcome.num_steps:,} steps", err=True)
     others = {name: method(model, run) for name, method in BASELINES.items()} if baselines else {}
     if as_json:
         document = asdict(outcome) | {"baselines": {k: asdict(v) for k, v in others.items()}}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from typing import Final
 
 import click
@@ -37,7 +38,7 @@ class TakesCommand(click.Command):
         ctx.allow_extra_args = True
         extra = super().parse_args(ctx, args[:end])
         if extra and not ctx.resilient_parsing:
-            words = " ".join(extra)
+            words = shlex.join(extra)
             ctx.fail(f"unexpected arguments ({words}); a command goes after --, as in: -- {words}")
         ctx.params["command"] = command
         return extra
