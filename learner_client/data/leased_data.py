@@ -121,6 +121,7 @@ class LeasedData:
             may the reserve of a single source include later epochs.
         goals: the script's passes and meetings.
         num_ahead: the newest batches that a trainer has fetched, but does not train in this step.
+        step_batches: the batches that a trainer plans to accumulate in each step.
         is_exhausted: whether the newest draw has reached the end of the script's passes.
         may_wait: False if the script shares the event loop that fetches the leases.
     """
@@ -145,6 +146,7 @@ class LeasedData:
         self.ignores_epochs = False
         self.goals = Goals()
         self.num_ahead = 0
+        self.step_batches = 1
         self.is_exhausted = False
         self.may_wait = True
         self._last_batch = 0
@@ -470,7 +472,7 @@ class LeasedData:
         """Sets the samples that each queue expects per batch and step, which size its leases."""
         self._check_size(num_samples, shares)
         self._largest_batch = max(self._largest_batch, num_samples)
-        per_step = max(self._last_step_samples, num_samples)
+        per_step = max(self._last_step_samples, self.step_batches * num_samples)
         self._last_draw_step = self.num_steps
         for queue, share in shares.items():
             if share:

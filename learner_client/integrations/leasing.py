@@ -184,6 +184,7 @@ class LeasedFeed:
         call.epochs = 0.0
         call.is_trainers = True
         learner._check_cursor(call)
+        self._passes.fleet.on_root(lambda data: setattr(data, "step_batches", self._step_batches))
         with learner.paused():
             call.begin()
         cursor = call.cursor

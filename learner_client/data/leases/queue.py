@@ -183,7 +183,9 @@ class LeaseQueue:
             first = max([first, *(held.lease.stop - self.stream.reach for held in self._held)])
         self._requested_stop = self.stop
         if self.epochs and (per_batch := round(self.per_batch)):
-            num_samples += -num_samples % per_batch  # Then only a pass's last batch is partial.
+            # With leases of whole steps, only one site ends a pass with a partial step.
+            per_step = per_batch * max(round(self.per_step / self.per_batch), 1)
+            num_samples += -num_samples % per_step
         return Wish(self._describe_wish(), num_samples, first, self.stop)
 
     def _describe_wish(self) -> DataSource:
