@@ -137,6 +137,8 @@ RUN set -eu; \
     apt-get update; \
     apt-get install --yes --no-install-recommends ${packages}; \
     rm -rf /var/lib/apt/lists/*
+# Compose hands these to Redis. A mount from a private clone would be unreadable for its user.
+COPY --chmod=0755 compose/redis /opt/diloco/redis
 # GKE mounts the driver under /usr/local/nvidia, and leaves it to the image to look there.
 ENV LD_LIBRARY_PATH=/usr/local/nvidia/lib64 \
     PATH=${PATH}:/usr/local/nvidia/bin \

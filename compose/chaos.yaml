@@ -9,7 +9,7 @@ services:
   link:
     image: decoupled-diloco/link:${IMAGE_TAG:-dev}
     build:
-      context: ..
+      context: ${CLONE:-..}
       target: link
     network_mode: service:learner-b
     # Changing the network requires root with NET_ADMIN. This container has no other capability.

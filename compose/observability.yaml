@@ -22,8 +22,8 @@ services:
       - --storage.tsdb.retention.time=15d
     ports: ["127.0.0.1:${PROMETHEUS_PORT:-9090}:9090"]
     volumes:
-      - ./observability/prometheus.yml:/etc/prometheus/prometheus.yml:ro
-      - ../k8s/chart/files/alerts.yml:/etc/prometheus/alerts.yml:ro
+      - ${CLONE:-..}/compose/observability/prometheus.yml:/etc/prometheus/prometheus.yml:ro
+      - ${CLONE:-..}/k8s/chart/files/alerts.yml:/etc/prometheus/alerts.yml:ro
       - prometheus:/prometheus
     labels: {org.decoupled-diloco.role: prometheus}
     healthcheck:
@@ -43,8 +43,8 @@ services:
       GF_AUTH_DISABLE_LOGIN_FORM: "true"
     ports: ["127.0.0.1:${GRAFANA_PORT:-3000}:3000"]
     volumes:
-      - ./observability/grafana/provisioning:/etc/grafana/provisioning:ro
-      - ../k8s/chart/files/dashboard.json:/etc/grafana/dashboards/decoupled-diloco.json:ro
+      - ${CLONE:-..}/compose/observability/grafana/provisioning:/etc/grafana/provisioning:ro
+      - ${CLONE:-..}/k8s/chart/files/dashboard.json:/etc/grafana/dashboards/decoupled-diloco.json:ro
       - grafana:/var/lib/grafana
     labels: {org.decoupled-diloco.role: grafana}
     depends_on:

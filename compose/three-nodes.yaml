@@ -13,6 +13,7 @@
 x-redis: &redis
   image: redis:7-bookworm
   user: redis
+  group_add: ["10001"]
   init: true
   read_only: true
   tmpfs: [/tmp]
@@ -26,22 +27,9 @@ x-redis: &redis
 
 x-server: &server
   <<: *redis
-  # Sentinel records each server's role in its configuration file, so that file is written only once.
-  command: &server-command
-    - sh
-    - -ec
-    - |
-      if [ ! -s /data/redis.conf ]; then
-        cat > /data/redis.conf <<END
-      protected-mode no
-      appendonly yes
-      appendfsync always
-      save ""
-      repl-diskless-sync-delay 0
-      $${FIRST_PRIMARY:+replicaof $$FIRST_PRIMARY 6379}
-      END
-      fi
-      exec redis-server /data/redis.conf
+  command: [start-redis]
+  depends_on:
+    certs: {condition: service_completed_successfully}
   healthcheck:
     test: [CMD-SHELL, "redis-cli ping | grep -q PONG"]
     interval: 5s
@@ -49,26 +37,13 @@ x-server: &server
     retries: 5
 
 x-first-primary: &first-primary
+  PATH: /var/lib/diloco/certs/redis:/usr/local/bin:/usr/bin:/bin
   FIRST_PRIMARY: ${HUB_NETWORK:-172.29.79}.10
 
 x-sentinel: &sentinel
   <<: *redis
   environment: *first-primary
-  # Sentinel records the current primary in its configuration file. If it forgot that, it could return
-  # to a first primary whose data is old.
-  command:
-    - sh
-    - -ec
-    - |
-      if [ ! -s /data/sentinel.conf ]; then
-        cat > /data/sentinel.conf <<END
-      protected-mode no
-      sentinel monitor diloco $$FIRST_PRIMARY 6379 2
-      sentinel down-after-milliseconds diloco 5000
-      sentinel failover-timeout diloco 5000
-      END
-      fi
-      exec redis-server /data/sentinel.conf --sentinel
+  command: [start-redis, sentinel]
   depends_on:
     redis: {condition: service_healthy}
     redis-1: {condition: service_healthy}
@@ -87,14 +62,20 @@ x-sentinel: &sentinel
 
 x-synchronizer: &synchronizer
   environment:
-    DILOCO_REDIS: "redis+sentinel://${HUB_NETWORK:-172.29.79}.20,${HUB_NETWORK:-172.29.79}.21,\
-      ${HUB_NETWORK:-172.29.79}.22/diloco"
+    DILOCO_REDIS: "rediss+sentinel://synchronizer@${HUB_NETWORK:-172.29.79}.20,\
+      ${HUB_NETWORK:-172.29.79}.21,${HUB_NETWORK:-172.29.79}.22/diloco"
   depends_on:
     sentinel-0: {condition: service_healthy}
     sentinel-1: {condition: service_healthy}
     sentinel-2: {condition: service_healthy}
 
 services:
+  certs:
+    environment:
+      REDIS_HOSTS: >-
+        ${HUB_NETWORK:-172.29.79}.10 ${HUB_NETWORK:-172.29.79}.11 ${HUB_NETWORK:-172.29.79}.12
+        ${HUB_NETWORK:-172.29.79}.20 ${HUB_NETWORK:-172.29.79}.21 ${HUB_NETWORK:-172.29.79}.22
+
   synchronizer:
     <<: *synchronizer
     labels: {org.decoupled-diloco.node: "0"}
@@ -105,7 +86,7 @@ services:
 
   # compose.yaml gives it the rest.
   redis:
-    command: *server-command
+    environment: {KEEPS_ROLE: "true"}
     networks: {hub: {ipv4_address: "${HUB_NETWORK:-172.29.79}.10"}}
     labels: {org.decoupled-diloco.node: "0"}
 
@@ -113,32 +94,32 @@ services:
     <<: *server
     environment: *first-primary
     networks: {hub: {ipv4_address: "${HUB_NETWORK:-172.29.79}.11"}}
-    volumes: [redis-1:/data]
+    volumes: [redis-1:/data, redis-certs:/var/lib/diloco/certs/redis:ro]
     labels: {org.decoupled-diloco.role: redis-replica, org.decoupled-diloco.node: "1"}
 
   redis-2:
     <<: *server
     environment: *first-primary
     networks: {hub: {ipv4_address: "${HUB_NETWORK:-172.29.79}.12"}}
-    volumes: [redis-2:/data]
+    volumes: [redis-2:/data, redis-certs:/var/lib/diloco/certs/redis:ro]
     labels: {org.decoupled-diloco.role: redis-replica, org.decoupled-diloco.node: "2"}
 
   sentinel-0:
     <<: *sentinel
     networks: {hub: {ipv4_address: "${HUB_NETWORK:-172.29.79}.20"}}
-    volumes: [sentinel-0:/data]
+    volumes: [sentinel-0:/data, redis-certs:/var/lib/diloco/certs/redis:ro]
     labels: {org.decoupled-diloco.role: sentinel, org.decoupled-diloco.node: "0"}
 
   sentinel-1:
     <<: *sentinel
     networks: {hub: {ipv4_address: "${HUB_NETWORK:-172.29.79}.21"}}
-    volumes: [sentinel-1:/data]
+    volumes: [sentinel-1:/data, redis-certs:/var/lib/diloco/certs/redis:ro]
     labels: {org.decoupled-diloco.role: sentinel, org.decoupled-diloco.node: "1"}
 
   sentinel-2:
     <<: *sentinel
     networks: {hub: {ipv4_address: "${HUB_NETWORK:-172.29.79}.22"}}
-    volumes: [sentinel-2:/data]
+    volumes: [sentinel-2:/data, redis-certs:/var/lib/diloco/certs/redis:ro]
     labels: {org.decoupled-diloco.role: sentinel, org.decoupled-diloco.node: "2"}
 
 networks:

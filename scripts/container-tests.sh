@@ -17,8 +17,8 @@ PYTHON=${PYTHON:-$PWD/.venv/bin/python}
 export IMAGE_TAG=test-$$
 export COMPOSE_PROJECT_NAME=diloco-test-$$
 export COMPOSE_FILE=compose/compose.yaml
-overlays=compose/observability.yaml:compose/chaos.yaml:compose/small-disks.yaml:compose/tls.yaml
-overlays+=:compose/shards.yaml:compose/shards-tls.yaml:compose/three-nodes.yaml
+overlays=compose/observability.yaml:compose/chaos.yaml:compose/small-disks.yaml
+overlays+=:compose/shards.yaml:compose/three-nodes.yaml
 label=com.docker.compose.project=$COMPOSE_PROJECT_NAME
 
 extra_images=(prometheus)

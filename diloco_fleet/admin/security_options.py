@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any, Final
 
 from decoupled_diloco.config.fields import settings_of
@@ -41,3 +44,21 @@ def security_of(flags: Mapping[str, Any], *, is_run_dir: bool) -> Security:
     variables = {ENV_PREFIX + name.upper() for name in _NAMES}
     environ = {key: value for key, value in os.environ.items() if key in variables}
     return load_settings(SecuritySettings, flags=flags, environ=environ).value.security()
+
+
+@contextmanager
+def or_operator(given: Security, fetch: Callable[[Path], None]) -> Iterator[Security]:
+    """Yields the security that the user has chosen, or else the fleet's own operator's.
+
+    Args:
+        given: from `security_of`.
+        fetch: puts tls.crt, tls.key and ca.crt into a private folder, if the fleet has them.
+    """
+    if given.is_tls or given.insecure:
+        yield given
+        return
+    with TemporaryDirectory(prefix="diloco-operator-") as name:
+        folder = Path(name)
+        fetch(folder)
+        cert, key, ca = (folder / file for file in ("tls.crt", "tls.key", "ca.crt"))
+        yield Security(cert=cert, key=key, ca=ca) if key.exists() else given

@@ -1,4 +1,4 @@
-"""Finds the fleet that a command's options select: by run directory, by address or in a cluster."""
+"""Finds the fleet that a command's options select: on this machine, by address or in a cluster."""
 
 from __future__ import annotations
 
@@ -15,8 +15,9 @@ import click
 from decoupled_diloco.config.flags import ADDRESSES
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.security.credentials import Security
+from diloco_fleet.admin import compose
 from diloco_fleet.admin.kubernetes.hub import forwarded_synchronizers
-from diloco_fleet.admin.security_options import security_of, security_options
+from diloco_fleet.admin.security_options import or_operator, security_of, security_options
 from diloco_fleet.run_files import RUNS_FOLDER, RunFiles, find_run, read_fleet
 
 NAMESPACE: Final = "diloco"
@@ -50,7 +51,8 @@ def target_options(command: F) -> F:
     run_dir = click.option(
         "--run-dir",
         type=click.Path(path_type=Path),
-        help="run directory [default: the newest running fleet in runs/]",
+        help="run directory [default: the newest running fleet in runs/, or else the "
+        "Compose project of this folder]",
     )
     address = click.option(
         "--address",
@@ -98,12 +100,31 @@ def open_target(flags: Mapping[str, Any]) -> Iterator[Target]:
         with open_in_cluster(flags) as target:
             yield target
         return
+    if containers := _in_compose(flags["run_dir"], address):
+        fetch = partial(compose.copy_operator, next(iter(containers.values())))
+        with or_operator(security_of(flags, is_run_dir=False), fetch) as security:
+            yield Target(address=address or ",".join(containers), security=security)
+        return
     security = security_of(flags, is_run_dir=address is None)
     if address is not None:
         yield Target(address=address, security=security)
     else:
         files = _find_files(flags["run_dir"])
         yield Target(address=read_fleet(files.fleet).address, security=security, files=files)
+
+
+def _in_compose(run_dir: Path | None, address: str | None) -> dict[str, str]:
+    """Returns the synchronizers of this folder's Compose project, if the options mean those."""
+    if address is not None:
+        named = set(address.replace("localhost:", "127.0.0.1:").split(","))
+        is_local = all(x.startswith("127.0.0.1:") for x in named)
+        found = compose.synchronizers_of(compose.project_here()) if is_local else {}
+        return found if named & found.keys() else {}
+    try:
+        _find_files(run_dir)
+    except UsageError:
+        return compose.synchronizers_of(compose.project_here())
+    return {}
 
 
 @contextmanager

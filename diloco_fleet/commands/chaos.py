@@ -7,8 +7,9 @@ import signal
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -19,7 +20,8 @@ from decoupled_diloco.errors import EXIT_OK, EXIT_TERMINATED, DilocoError, Reaso
 from decoupled_diloco.files import storage_errors
 from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.storage import presence
-from diloco_fleet.admin.security_options import security_of, security_options
+from diloco_fleet.admin import compose
+from diloco_fleet.admin.security_options import or_operator, security_of, security_options
 from diloco_fleet.admin.target import NAMESPACE
 from diloco_fleet.chaos.injector import Injector, refuse_impossible
 from diloco_fleet.chaos.result import RESULT_NAME, summary_lines, write_result
@@ -74,9 +76,7 @@ def list_command() -> None:
 )
 @click.option(
     "--project",
-    default="decoupled-diloco",
-    show_default=True,
-    help="docker: Compose project of the fleet",
+    help="docker: Compose project of the fleet [default: the one of this folder]",
 )
 @click.option(
     "--namespace", default=NAMESPACE, show_default=True, help="kubernetes: namespace of the fleet"
@@ -114,7 +114,7 @@ def run_command(
     injector: str,
     seed: int,
     attach: Path | None,
-    project: str,
+    project: str | None,
     namespace: str,
     context: tuple[str, ...],
     partition: str,
@@ -157,7 +157,7 @@ def run_command(
     fleet = _Fleet(
         injector=injector,
         attach=attach,
-        project=project,
+        project=project or compose.project_here() or compose.DEFAULT_PROJECT,
         namespace=namespace,
         contexts=tuple(dict.fromkeys(context)),
         partition=partition,
@@ -198,6 +198,8 @@ def _run_all(
     interruption = Interruption()
     with ExitStack() as stack:
         clusters = _lock(fleet, interruption, stack)
+        fetch = partial(_copy_operator, fleet)
+        fleet = replace(fleet, security=stack.enter_context(or_operator(fleet.security, fetch)))
         stack.enter_context(_interruptible(interruption))
         runtime = Runtime(echo=_echo, interruption=interruption)
 
@@ -233,6 +235,12 @@ def _run_all(
     if interruption.why:
         return EXIT_TERMINATED
     return EXIT_OK if all(x == "passed" for x in verdicts) else EXIT_NOT_PASSED
+
+
+def _copy_operator(fleet: _Fleet, folder: Path) -> None:
+    """Fetches the operator's TLS files of a deployed fleet."""
+    if fleet.injector == "docker" and (found := compose.synchronizers_of(fleet.project)):
+        compose.copy_operator(next(iter(found.values())), folder)
 
 
 def _lock(fleet: _Fleet, interruption: Interruption, stack: ExitStack) -> list[Cluster]:

@@ -21,7 +21,11 @@ from decoupled_diloco.files import storage_errors, write_file
 from decoupled_diloco.settings import RunSettings
 
 _PACKAGE: Final = Path(__file__).parents[1]
-_FILES: Final = ("run.toml", "Dockerfile", ".dockerignore", "compose.env", "values.yaml")
+_FIRST_COMPOSE_FILE: Final = "compose.project.yaml"
+_FILES: Final = (
+    *("run.toml", "Dockerfile", ".dockerignore"),
+    *("compose.env", _FIRST_COMPOSE_FILE, "values.yaml"),
+)
 _COMPOSE_FILE: Final = "compose/compose.yaml"
 _ALL_WRITTEN: Final = Template("Each learner runs `$command`, and the run ends after $length.")
 _SOME_KEPT: Final = Template(
@@ -63,8 +67,8 @@ def command(
 ) -> None:
     """Write the files that run your script here, with Compose and on Kubernetes.
 
-    Writes run.toml, Dockerfile, .dockerignore, compose.env and values.yaml into the working
-    directory, and keeps those that exist. ARGUMENTS are passed to SCRIPT.
+    Writes run.toml, Dockerfile, .dockerignore, compose.env, compose.project.yaml and values.yaml
+    into the working directory, and keeps those that exist. ARGUMENTS are passed to SCRIPT.
     """
     clone = _short_path(_checked(clone or _installed_from()))
     words = (_in_project(script), *arguments)
@@ -78,7 +82,9 @@ def command(
         "quoted_clone": shlex.quote(str(clone)),
         "chart": shlex.quote(f"{clone}/k8s/chart"),
         "playground": shlex.quote(f"{clone}/k8s/playground.sh"),
-        "compose_file": _for_compose(f"{clone}/{_COMPOSE_FILE}"),
+        "compose_file": _for_compose(f"{_FIRST_COMPOSE_FILE}:{clone}/{_COMPOSE_FILE}"),
+        # Compose would take a source without a leading dot or slash for the name of a volume.
+        "compose_clone": _for_compose(os.path.join(".", clone)),
         **_commands(words, nproc_per_node),
     }
     written = [_write(Path(name), fields) for name in _FILES]

@@ -11,6 +11,7 @@ from decoupled_diloco.config.loading import click_options
 from decoupled_diloco.files import make_private_folder, storage_errors, write_file
 from decoupled_diloco.recipes import OF_STORES
 from decoupled_diloco.settings import RunSettings
+from diloco_fleet.admin.compose_settings import check_compose_variables
 from diloco_fleet.local.command_argument import TakesFiles
 from diloco_fleet.local.corpus_options import corpus_options
 from diloco_fleet.local.prepare import with_corpus, with_known_hash, write_run
@@ -43,10 +44,17 @@ from learner_client.train.stopping import stop_on_signals
     is_flag=True,
     help="for a synchronizer: write no corpus if --data is a prepared one or corpus_hash is set",
 )
+@click.option("--compose", is_flag=True, help="refuse variables that have no effect in Compose")
 @click_options(RunSettings, include=("data_mode",))
 @corpus_options
 def command(
-    run_dir: Path, key_file: Path | None, config: Path | None, settings_only: bool, **flags: object
+    *,
+    run_dir: Path,
+    key_file: Path | None,
+    config: Path | None,
+    settings_only: bool,
+    compose: bool,
+    **flags: object,
 ) -> None:
     """Prepare a run directory for a fleet that `diloco run` does not start.
 
@@ -61,6 +69,8 @@ def command(
     """
     # A stop signal then removes partly written files.
     stop_on_signals()
+    if compose:
+        check_compose_variables(os.environ)
     files = RunFiles(run_dir.resolve())
     kept = files.config if files.config.is_file() else None
     resolved = resolve(flags, os.environ, config, default_run_id=files.root.name, stored=kept)

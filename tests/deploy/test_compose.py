@@ -17,21 +17,25 @@ from click.testing import CliRunner
 
 from decoupled_diloco.config.fields import settings_of
 from decoupled_diloco.config.loading import ENV_PREFIX
+from decoupled_diloco.config.names import NAMES
+from decoupled_diloco.errors import Reason
 from decoupled_diloco.health import cli as diloco_health
 from decoupled_diloco.security.certificates import load_certificate
 from decoupled_diloco.security.settings import SecuritySettings
 from decoupled_diloco.settings import RunSettings
+from diloco_fleet.admin import compose_settings
 from diloco_fleet.cli import diloco
 from diloco_fleet.commands.relay import command as relay_command
+from diloco_fleet.local.corpus_options import CORPUS_FLAGS
 from diloco_fleet.local.settings import SECTIONS
 from learner_client.cli import cli as diloco_learner
 from learner_client.config.settings import EvaluatorSettings, LearnerSettings
 from synchronizer_server.cli import cli as diloco_synchronizer
 from synchronizer_server.settings import ServerSettings
+from tests.support.messages import raises
 
 ROOT = Path(__file__).resolve().parents[2]
-FILES = ("compose", "observability", "chaos", "small-disks", "tls", "shards", "shards-tls")
-"""The files that can be combined. three-nodes.yaml excludes tls.yaml."""
+FILES = ("compose", "observability", "chaos", "small-disks", "shards")
 TEXTS = {path.stem: path.read_text() for path in (ROOT / "compose").glob("*.yaml")}
 DOCKERFILE = (ROOT / "Dockerfile").read_text()
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
@@ -186,7 +190,7 @@ def test_each_synchronizer_has_shards_of_its_own_and_each_shard_a_volume() -> No
         assert 2 * len(own) == len(shards)
         assert set(own) <= set(found[name]["depends_on"]), "it stops before its shards"
     for name, values in shards.items():
-        assert values["volumes"] == [f"{name}:{values['environment']['DILOCO_STORE']}"]
+        assert values["volumes"][0] == f"{name}:{values['environment']['DILOCO_STORE']}"
         assert name in yaml.safe_load(TEXTS["shards"])["volumes"]
         for reader in ("learner", "learner-b", "evaluator"):
             assert set(found[reader]["networks"]) <= set(values["networks"])
@@ -204,88 +208,77 @@ def test_a_profile_gives_a_datacenter_its_relay(site: str, learners: str) -> Non
     assert relay["labels"] == learner["labels"] | {ROLE: "relay"}
 
 
-def test_the_certificates_of_shards_are_issued_in_addition_to_all_others() -> None:
-    without, with_shards = (services(name)["certs"]["command"] for name in ("tls", "shards-tls"))
-    assert with_shards[: len(without)] == without
-
-
 CERTS = "/var/lib/diloco/certs/"
 
 
-def certs_of(environment: dict[str, str], prefix: str = "DILOCO_TLS") -> str:
-    """The folder of a certificate, below that of all of them."""
+def certs_of(values: Service, kind: str = "tls") -> str:
+    """The folder of a service's certificate and key, below that of all of them."""
+    flags = dict(word.partition("=")[::2] for word in values.get("command", []))
     (folder,) = {
-        environment[f"{prefix}_{part}"].removesuffix(file)
-        for part, file in (("CERT", "/tls.crt"), ("KEY", "/tls.key"), ("CA", "/ca.crt"))
+        (
+            flags.get(f"--{kind}-{part}") or values["environment"][f"DILOCO_{kind}_{part}".upper()]
+        ).removesuffix(file)
+        for part, file in (("cert", "/tls.crt"), ("key", "/tls.key"))
     }
     return folder.removeprefix(CERTS)
 
 
-@pytest.mark.parametrize(
-    ("files", "overlays"), [(["compose"], ["tls"]), (["compose", "shards"], ["tls", "shards-tls"])]
-)
-def test_the_tls_overlays_give_every_service_its_own_certificate(
-    tmp_path: Path, files: list[str], overlays: list[str]
-) -> None:
+@pytest.mark.parametrize("files", [["compose"], ["compose", "shards"]])
+def test_every_service_has_its_own_certificate(tmp_path: Path, files: list[str]) -> None:
     """Every service mounts what `certs` issues, and none uses plaintext."""
-    [_, _, *words], variables = entrypoint(services(*overlays)["certs"]), {"MAX_LEARNERS": 2}
-    line = " ".join(words).replace(f"--dir={CERTS.rstrip('/')}", f"--dir={tmp_path}")
-    line = re.sub(r"\$\{(\w+):-(\w+)\}", lambda m: str(variables.get(m[1], m[2])), line)
-    done = CliRunner().invoke(diloco, ["certs", *line.split()])
+    certs = services(*files)["certs"]
+    script = certs["entrypoint"][2].replace("$$", "$")
+    [line] = re.findall(r"(?m)^diloco certs fleet ((?:.*\\\n)*.*)", script)
+    variables = {"MAX_LEARNERS": "2", **certs["environment"]}
+    words = subprocess.check_output(["/bin/sh", "-c", f"echo {line}"], env=variables, text=True)
+    done = CliRunner().invoke(diloco, ["certs", "fleet", *words.split(), f"--dir={tmp_path}"])
     assert done.exit_code == 0, done.output
     issued = {str(x.parent.relative_to(tmp_path)) for x in tmp_path.rglob("tls.crt")}
     used = {"redis"}
-    for name, values in services(*overlays).items():
+    for name, values in services(*files).items():
         environment = values.get("environment", {})
-        if name in {"certs", "redis"}:
+        assert "DILOCO_INSECURE" not in environment, name
+        if name == "redis" or values.get("network_mode") == "none":
             continue
         pool = environment.get("DILOCO_TLS_POOL", "").removeprefix(CERTS)
-        folder = pool or certs_of(environment)
+        folder = pool or certs_of(values)
         found = {x for x in issued if fnmatch.fnmatchcase(x, folder)}
         assert len(found) == (2 if pool else 1), name
         assert found - used or name == "export", name
         used |= found
         role = folder.partition("/")[0]
-        assert values["volumes"] == [f"{role}-certs:{CERTS}{role}:ro"], name
-        assert environment.get("DILOCO_INSECURE", "false") == "false", name
+        roles = [role, "operator"] if values["labels"][ROLE] == "synchronizer" else [role]
+        mounted = [x for x in values["volumes"] if CERTS in x]
+        assert mounted == [f"{x}-certs:{CERTS}{x}:ro" for x in roles], name
+        assert "certs" in values["depends_on"], name
         # Synchronizers are dialled by the name of their service, which stands in the certificate.
         if role == "synchronizer":
             assert folder == f"synchronizer/{name}"
-            assert "shard" in name or certs_of(environment, "DILOCO_REDIS") == folder
+            assert "shard" in name or certs_of(values, "redis") == folder
         if role == "relay":
             certificate = load_certificate((tmp_path / folder / "tls.crt").read_bytes(), name)
             assert name in certificate.hosts
             assert f"--site={folder.removeprefix('relay/')}" in SERVICES[name]["command"]
             assert (tmp_path / environment["DILOCO_DENIED_FILE"].removeprefix(CERTS)).exists()
     assert used == issued
-    for volume in SERVICES["certs"]["volumes"]:
-        assert volume.partition(":")[2] in DOCKERFILE, "its user writes there"
-    plain = {
-        name
-        for name, values in services(*files).items()
-        if values.get("environment", {}).get("DILOCO_INSECURE") == "true"
-    }
-    assert plain == set(services(*overlays)) - {"certs", "redis", "operator"}
+    for volume in certs["volumes"]:
+        assert volume.split(":")[1] in DOCKERFILE, "its user writes there"
 
 
-def test_with_the_tls_overlay_redis_knows_the_synchronizers_alone() -> None:
-    overlay = services("tls")
+def test_redis_knows_the_synchronizers_alone() -> None:
     lines = (ROOT / "compose/redis/users.acl").read_text().splitlines()
     users = [line.split() for line in lines if not line.startswith("#")]
     assert users[0] == ["user", "default", "off", "~*", "+@all"], "no way in; see its comment"
     assert [user[1] for user in users[1:]] == ["synchronizer"]
     assert "#PASSWORD_SHA256" in users[1]
-    script = overlay["redis"]["command"][-1]
-    for words in ("--port 0 ", "--tls-auth-clients yes", "--aclfile /tmp/users.acl"):
-        assert words in script
-    # It must sync its writes like the plaintext one.
-    plain = " ".join(services("compose")["redis"]["command"])
-    assert "--appendonly yes --appendfsync always --save " in plain
-    assert "--appendonly yes --appendfsync always --save " in script
+    script = (ROOT / "compose/redis/start-redis").read_text()
+    closed = {"port 0", "tls-auth-clients yes", "aclfile /tmp/users.acl"}
+    durable = {"appendonly yes", "appendfsync always"}
+    assert closed | durable <= {line.strip() for line in script.splitlines()}
     (group,) = set(re.findall(r"(?m)^USER \d+:(\d+)$", DOCKERFILE))
-    assert overlay["redis"]["group_add"] == [group]
+    assert SERVICES["redis"]["group_add"] == [group]
     for name in ("synchronizer", "standby"):
-        environment = overlay[name]["environment"]
+        environment = SERVICES[name]["environment"]
         assert environment["DILOCO_REDIS"] == "rediss://synchronizer@redis:6379"
         assert environment["DILOCO_REDIS_PASSWORD_FILE"] == f"{CERTS}synchronizer/redis-password"
 
@@ -295,22 +288,26 @@ def test_no_node_of_three_holds_two_of_a_kind_and_all_keep_their_state() -> None
     nodes: dict[str, list[str]] = {}
     sentinels = []
     for name, values in overlay.items():
+        if name == "certs":
+            continue
         base = services("compose").get(name, {})
         merged, labels = base | values, base.get("labels", {}) | values["labels"]
         kind = labels[ROLE].removesuffix("-replica")
         nodes.setdefault(kind, []).append(labels["org.decoupled-diloco.node"])
         if kind != "synchronizer":
-            assert merged["volumes"] == [f"{name}:/data"]
+            assert merged["volumes"] == [f"{name}:/data", f"redis-certs:{CERTS}redis:ro"]
             assert list(merged["networks"]) == ["hub"]
             for key in ("image", "user", "read_only", "cap_drop", "security_opt", "restart"):
                 assert merged[key] == services("compose")["redis"][key], (name, key)
+            address = merged["networks"]["hub"]["ipv4_address"]
+            assert address in overlay["certs"]["environment"]["REDIS_HOSTS"].split()
         if kind == "sentinel":
-            sentinels.append(merged["networks"]["hub"]["ipv4_address"])
+            sentinels.append(address)
     three = ["0", "1", "2"]
     assert nodes == {"synchronizer": ["0", "1"], "redis": three, "sentinel": three}
     for name in ("synchronizer", "standby"):
         address = overlay[name]["environment"]["DILOCO_REDIS"]
-        assert address == f"redis+sentinel://{','.join(sentinels)}/diloco"
+        assert address == f"rediss+sentinel://synchronizer@{','.join(sentinels)}/diloco"
 
 
 def test_ports_are_published_on_loopback_alone() -> None:
@@ -322,7 +319,7 @@ def test_ports_are_published_on_loopback_alone() -> None:
 @pytest.mark.parametrize("name", SERVICES)
 def test_commands_and_checks_exist(name: str) -> None:
     values = SERVICES[name]
-    if "decoupled-diloco/" in values["image"] and name != "link":
+    if "decoupled-diloco/" in values["image"] and name not in {"link", "certs"}:
         words = entrypoint(values)
         # `run --rm generate --prompt ...` adds to it.
         check_command(words)
@@ -375,8 +372,15 @@ def test_the_example_names_every_variable_and_its_default() -> None:
         for variable, default in re.findall(r"\$\{([A-Z_]+):-([^}]*)\}", text)
     }
     passed = {x for x, value in SERVICES["prepare"]["environment"].items() if value is None}
+    # `diloco init` sets the first two. The others give way to variables that the example names.
+    for variable in ("CLONE", "SETTINGS_FILE", "DILOCO_DATA"):
+        del used[variable]
     assert set(named) == set(used) | passed
-    unset = {"DATA_DIR", "LEARNER_IMAGE"}
+    assert {x for x in named if not x.startswith(ENV_PREFIX)} == {
+        *compose_settings.OWN,
+        "OMP_NUM_THREADS",
+    }
+    unset = {"DATA_DIR", "LEARNER_COMMAND", "LEARNER_IMAGE"}
     differing = {k: v for k, v in used.items() if k not in unset and named[k] != v}
     assert not differing
     defaults = {
@@ -384,6 +388,44 @@ def test_the_example_names_every_variable_and_its_default() -> None:
     }
     for variable in passed - {"DILOCO_TOTAL_GLOBAL_STEPS", "DILOCO_EPOCHS"}:
         assert named[variable] == str(defaults[variable.removeprefix(ENV_PREFIX).lower()])
+
+
+def test_every_setting_reaches_its_program_or_is_refused() -> None:
+    """A flag or a variable of a service would silently override the settings file."""
+    readers = {
+        "synchronizer": [RunSettings, ServerSettings],
+        "shard-0": [ServerSettings],
+        "learner": [LearnerSettings],
+        "evaluator": [EvaluatorSettings],
+    }
+    taken = {*NAMES["trainer"], *CORPUS_FLAGS}
+    overridden = set()
+    for name, classes in readers.items():
+        values = services("compose", "shards")[name]
+        assert values["env_file"] == SERVICES["prepare"]["env_file"]
+        taken |= {x.name for cls in classes for x in settings_of(cls)}
+        flags = (word.removeprefix("--").partition("=")[::2] for word in values["command"])
+        given = {ENV_PREFIX + flag.replace("-", "_").upper(): x for flag, x in flags if x}
+        given |= {k: x for k, x in values["environment"].items() if x is not None}
+        overridden |= {k for k, x in given.items() if f"${{{k}:-" not in x}
+    for name in {x for section in NAMES.keys() - {"model"} for x in NAMES[section]}:
+        variable = ENV_PREFIX + name.upper()
+        if name not in taken or variable in overridden:
+            with raises(Reason.CONFIG_CONFLICT, variable, "remove it"):
+                compose_settings.check_compose_variables({variable: "1"})
+
+
+@pytest.mark.parametrize(
+    ("wrong", "right"),
+    [("DILOCO_TOTAL_TOKEN", "DILOCO_TOTAL_TOKENS"), ("LEARNER_COMAND", "LEARNER_COMMAND")],
+)
+def test_prepare_refuses_a_mistyped_variable(tmp_path: Path, wrong: str, right: str) -> None:
+    words = ["prepare", f"--run-dir={tmp_path}/run", *SERVICES["prepare"]["command"]]
+    meant = {"DILOCO_COMMAND": "python train.py", "DATASET_DIR": "/data", "SPACE": "1"}
+    with raises(Reason.CONFIG_UNKNOWN_KEY, f"did you mean {right}?"):
+        CliRunner().invoke(diloco, words, env=meant | {wrong: "20B"}, catch_exceptions=False)
+    assert not list(tmp_path.iterdir())
+    assert CliRunner().invoke(diloco, words, env=meant).exit_code == 0
 
 
 def test_the_image_is_of_this_version_and_not_of_root() -> None:
@@ -411,7 +453,7 @@ def test_an_image_is_made_of_what_the_dockerfile_copies_and_nothing_else() -> No
     allowed = {line[1:] for line in lines if line.startswith("!")}
     copied = {
         source
-        for sources in re.findall(r"(?m)^COPY (?!--from)(.*) \S+$", DOCKERFILE)
+        for sources in re.findall(r"(?m)^COPY (?!--from)(?:--chmod=\d+ )?(.*) \S+$", DOCKERFILE)
         for source in sources.split()
     }
     assert lines[1] == "*"

@@ -22,8 +22,8 @@ from diloco_fleet.local.plan import free_ports
 ROOT = Path(__file__).resolve().parents[3]
 COMPOSE = ROOT / "compose"
 CERTS = "/var/lib/diloco/certs"
-OPERATOR = {"CERT": "tls.crt", "KEY": "tls.key", "CA": "ca.crt"}
 PATIENCE_S = 180.0
+_PROJECT = "COMPOSE_PROJECT_NAME"
 CHAOS = (sys.executable, "-m", "diloco_fleet.cli", "chaos", "run", "--injector", "docker")
 SERVICES = {"redis": 1, "synchronizer": 2, "learner": 3, "evaluator": 1}
 """Containers by role."""
@@ -62,6 +62,7 @@ class ComposeFleet:
         self.environ = {
             **os.environ,
             "COMPOSE_ENV_FILES": os.devnull,
+            "SETTINGS_FILE": os.devnull,
             "SYNCHRONIZER_PORT": str(self.ports[0]),
             "STANDBY_PORT": str(self.ports[1]),
             "STATUS_PORT": str(self.page_port),
@@ -69,13 +70,11 @@ class ComposeFleet:
             "PROMETHEUS_PORT": str(self.prometheus_port),
             **{name: str(value) for name, value in settings.items()},
         }
-        self.shown: dict[str, str] = {}
-        """Environment of `diloco` on this machine, beside the test's: with which certificate."""
 
     @property
     def project(self) -> str:
         """The compose project."""
-        return self.environ["COMPOSE_PROJECT_NAME"]
+        return self.environ[_PROJECT]
 
     def compose(self, *arguments: str, overlay: str = "", check: bool = True) -> str:
         """A command of compose, with the overlays of compose/ that ``overlay`` lists by spaces."""
@@ -83,25 +82,17 @@ class ComposeFleet:
         flags = [part for file in files for part in ("--file", str(file))]
         return run("docker", "compose", *flags, *arguments, check=check, environ=self.environ)
 
-    def act_as_operator(self, folder: Path) -> None:
-        """Copies the operator's certificate into a folder, as in compose/README.md."""
-        self.compose("--profile", "tools", "create", "--no-build", "operator")
-        self.compose(
-            "--profile", "tools", "cp", f"operator:{CERTS}/operator/operator/.", str(folder)
-        )
-        self.shown = {f"DILOCO_TLS_{part}": str(folder / file) for part, file in OPERATOR.items()}
-
     def diloco(self, *arguments: str, check: bool = True) -> str:
         """The `diloco` command on this machine, against the published ports."""
         address = ",".join(f"127.0.0.1:{port}" for port in self.ports)
         command = (sys.executable, "-m", "diloco_fleet.cli", *arguments, "--address", address)
-        return run(*command, check=check, environ={**os.environ, **self.shown})
+        return run(*command, check=check, environ=os.environ | {_PROJECT: self.project})
 
     def strike(self, scenario: str, folder: Path, *flags: str) -> dict[str, Any]:
         """Runs a scenario on the fleet, which must pass; returns its result."""
         shutil.rmtree(folder, ignore_errors=True)
-        command = (*CHAOS, scenario, "--project", self.project, "--out", str(folder), *flags)
-        run(*command, environ={**os.environ, **self.shown})
+        command = (*CHAOS, scenario, "--out", str(folder), *flags)
+        run(*command, environ=os.environ | {_PROJECT: self.project})
         for name in ("chaos.md", "chaos.png"):
             assert (folder / name).stat().st_size
         result: dict[str, Any] = json.loads((folder / "chaos.json").read_text())

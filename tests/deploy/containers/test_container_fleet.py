@@ -6,6 +6,7 @@ import contextlib
 import json
 import os
 import signal
+import sys
 from pathlib import Path
 
 import pytest
@@ -39,7 +40,9 @@ def processes(container: str) -> list[dict[str, str]]:
     return family
 
 
-@pytest.mark.parametrize("overlay", ["", "observability", "chaos", "small-disks", "tls"])
+@pytest.mark.parametrize(
+    "overlay", ["", "observability", "chaos", "small-disks", "shards three-nodes"]
+)
 def test_compose_accepts_the_files(overlay: str) -> None:
     ComposeFleet().compose("--profile", "tools", "config", "--quiet", overlay=overlay)
 
@@ -59,6 +62,20 @@ def test_it_trains_and_every_learner_has_an_id_of_its_own(fleet: ComposeFleet) -
     hosts = {x["labels"]["host"] for x in fleet.learners("live").values()}
     assert hosts == {container[:12] for container in fleet.containers("learner")}
     fleet.rises()
+
+
+@pytest.mark.integration
+def test_the_owner_needs_no_step_and_a_client_without_a_certificate_gets_no_answer(
+    fleet: ComposeFleet, tmp_path: Path
+) -> None:
+    (tmp_path / "compose.env").write_text(f"COMPOSE_PROJECT_NAME={fleet.project}\n")
+    plain = {name: x for name, x in os.environ.items() if not name.startswith("COMPOSE_")}
+    status = (sys.executable, "-m", "diloco_fleet.cli", "status")
+    assert "learner-b-0" in run("env", f"--chdir={tmp_path}", *status, environ=plain)
+    with pytest.raises(AssertionError, match="TLS_FAILED"):
+        run(*status, f"--address=127.0.0.1:{fleet.ports[0]}", environ=plain)
+    both = "--address=synchronizer:50051,standby:50051"
+    fleet.compose("exec", "-T", "synchronizer", "diloco", "quorum", "set", "1", both)
 
 
 def test_nothing_runs_as_root_has_a_capability_or_writes_its_root(fleet: ComposeFleet) -> None:

@@ -59,7 +59,7 @@ class ThreeNodes(ComposeFleet):
 def nodes() -> ThreeNodes:
     """A fleet of its own in the place of the one before."""
     fleet = ThreeNodes(**SETTINGS | {"DILOCO_NUM_LEARNERS": 2})
-    fleet.compose("down", "--volumes", "--remove-orphans", "--timeout", "5", overlay="tls")
+    fleet.compose("down", "--volumes", "--remove-orphans", "--timeout", "5")
     fleet.compose("up", "--detach", "--no-build", "--scale", "learner=1", "--scale", "evaluator=0")
     return fleet
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -32,10 +31,8 @@ def incarnations(fleet: ComposeFleet) -> dict[str, Any]:
     return {name: known["incarnation"] for name, known in fleet.learners("live").items()}
 
 
-@pytest.mark.parametrize("overlays", [(), ("tls", "shards", "shards-tls")], ids=["plain", "all"])
-def test_learners_outlive_their_relay_and_return_to_it(
-    overlays: tuple[str, ...], tmp_path: Path
-) -> None:
+@pytest.mark.parametrize("overlays", [(), ("shards",)], ids=["plain", "shards"])
+def test_learners_outlive_their_relay_and_return_to_it(overlays: tuple[str, ...]) -> None:
     files = ":".join(f"compose/{name}.yaml" for name in ("compose", *overlays))
     # With this quorum, every round needs the learners behind the relay.
     fleet = ComposeFleet(
@@ -44,8 +41,6 @@ def test_learners_outlive_their_relay_and_return_to_it(
     fleet.compose("down", "--volumes", "--remove-orphans", "--timeout", "5")
     try:
         fleet.compose("up", "--detach", "--no-build", "--quiet-pull")
-        if overlays:
-            fleet.act_as_operator(tmp_path)
         fleet.wait_whole()
         assert len(fleet.containers("relay")) == 1
         wait_for_sums(fleet)

@@ -1,4 +1,4 @@
-"""A fleet with shards and TLS: it trains, survives a shard's loss, and gives its shards up."""
+"""A fleet with shards: it trains, survives a shard's loss, and gives its shards up."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ require_containers()
 pytestmark = pytest.mark.timeout(600)
 
 UP = ("up", "--detach", "--no-build", "--quiet-pull")
-SHARDS = "tls shards shards-tls"
+SHARDS = "shards"
 
 
 class ShardedFleet(ComposeFleet):
@@ -31,7 +31,7 @@ class ShardedFleet(ComposeFleet):
 
 
 @pytest.fixture(scope="module")
-def sharded(tmp_path_factory: pytest.TempPathFactory) -> ShardedFleet:
+def sharded() -> ShardedFleet:
     """Replaces the fleet before. Most fragments lie on both shards, which exchange matrices."""
     fleet = ShardedFleet(
         **SETTINGS,
@@ -42,7 +42,6 @@ def sharded(tmp_path_factory: pytest.TempPathFactory) -> ShardedFleet:
     )
     fleet.compose("down", "--volumes", "--remove-orphans", "--timeout", "5")
     fleet.compose(*UP)
-    fleet.act_as_operator(tmp_path_factory.mktemp("operator"))
     return fleet
 
 
@@ -76,7 +75,7 @@ def test_a_snapshot_changes_the_number_of_shards(sharded: ShardedFleet) -> None:
             *("run", "--rm", "--no-deps", "-T", service, "restore", "--run-id", "run"),
             *("--store", "/var/lib/diloco/store", "--snapshots", "/var/lib/diloco/run/snapshots"),
         )
-    for sharded.overlays, num_shards in (("tls", 0), (SHARDS, 2)):
+    for sharded.overlays, num_shards in (("", 0), (SHARDS, 2)):
         sharded.compose(*UP, "synchronizer", "standby")
         wait_for(sharded.in_sync, "a standby is in sync")
         assert sharded.global_step() >= before

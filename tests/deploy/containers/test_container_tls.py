@@ -38,10 +38,7 @@ recovery_s = 60
 
 
 class TlsFleet(ComposeFleet):
-    """The same with the overlay, seen with the operator's certificate."""
-
-    def compose(self, *arguments: str, overlay: str = "tls", check: bool = True) -> str:
-        return super().compose(*arguments, overlay=overlay, check=check)
+    """A fleet whose metrics and incarnations are read."""
 
     def metric(self, name: str, **labels: str) -> float | None:
         """A value that the first synchronizer exports."""
@@ -66,12 +63,11 @@ def _value(text: str, name: str, labels: dict[str, str]) -> float | None:
 
 
 @pytest.fixture(scope="module")
-def secured(tmp_path_factory: pytest.TempPathFactory) -> TlsFleet:
+def secured() -> TlsFleet:
     """A fleet of its own in the place of the one before."""
     fleet = TlsFleet(**SETTINGS, MAX_LEARNERS=3)
     fleet.compose("down", "--volumes", "--remove-orphans", "--timeout", "5")
     fleet.compose("up", "--detach", "--no-build", "--quiet-pull")
-    fleet.act_as_operator(tmp_path_factory.mktemp("operator"))
     return fleet
 
 
@@ -90,14 +86,6 @@ def test_it_trains_and_learner_ids_come_from_certificates(secured: TlsFleet) -> 
     assert secured.metric("diloco_lease_keeper_up") == 1, "Redis is used"
 
 
-def test_a_client_without_a_certificate_gets_no_answer(
-    secured: TlsFleet, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(secured, "shown", {})
-    with pytest.raises(AssertionError, match="TLS_FAILED"):
-        secured.diloco("status")
-
-
 def test_redis_takes_no_command_without_a_password_and_no_plaintext(secured: TlsFleet) -> None:
     redis = secured.container("redis")
     tls = "--tls --cacert ca.crt --cert tls.crt --key tls.key"
@@ -106,10 +94,11 @@ def test_redis_takes_no_command_without_a_password_and_no_plaintext(secured: Tls
         ("", hangs_up),
         (tls, "NOAUTH"),
         (f"{tls} --user synchronizer --pass wrong", "WRONGPASS"),
+        (f"{tls} --user admin --pass wrong", "WRONGPASS"),
         (f"{tls} --user default --pass wrong", "WRONGPASS"),
         ("--tls --cacert ca.crt", f"certificate required|{hangs_up}"),
     ):
-        script = f"cd {CERTS}/redis; redis-cli {flags} KEYS '*' 2>&1 || true"
+        script = f"cd {CERTS}/redis; PATH=${{PATH#*:}} redis-cli {flags} KEYS '*' 2>&1 || true"
         assert re.search(words, run("docker", "exec", redis, "sh", "-c", script)), flags
 
 
@@ -120,10 +109,7 @@ def test_all_certificates_rotate_during_training_without_a_disconnect(secured: T
     before = secured.metric(f"diloco_{name}", certificate="own") or 0.0
     totals = _totals(secured)
     since = run("date", "--utc", "+%FT%TZ").strip()
-    secured.compose(
-        *("run", "--rm", "--no-deps", "-T", "certs", f"--dir={CERTS}", "--renew"),
-        *("--learners=learner-a=3", "--learners=learner-b=3"),
-    )
+    secured.compose("run", "--rm", "--no-deps", "-T", "certs", "--renew")
     wait_for(
         lambda: (secured.metric(f"diloco_{name}", certificate="own") or 0.0) > before,
         "the synchronizer has read its own",
@@ -170,7 +156,7 @@ def test_a_learner_of_another_authority_is_refused_and_the_fleet_goes_on(
     )
     assert issued.exit_code == 0, issued.output
     certified = folder / "learner/learner-a-0"
-    (certified / "ca.crt").write_bytes(Path(secured.shown["DILOCO_TLS_CA"]).read_bytes())
+    secured.compose("cp", f"certs:{CERTS}/authority/ca.crt", str(certified))
     (certified / "tls.key").chmod(0o644)
     known = set(secured.learners())
     stranger = secured.compose(
@@ -204,3 +190,16 @@ def test_more_learners_take_the_certificates_that_are_left(secured: TlsFleet) ->
     secured.compose(*up, "learner")
     wait_for(lambda: "learner-a-2" in secured.learners("live"), "a fourth learner")
     assert len(secured.learners("live")) == 4
+
+
+def test_a_run_that_began_in_plaintext_keeps_its_learners(secured: TlsFleet) -> None:
+    """Such a run has a pool of generated ids, under which its checkpoints and shards are stored."""
+    secured.compose("down", "--volumes", "--timeout", "5")
+    sites = {"learner-0a1b2c3a": "a", "learner-ffffffff": "a", "learner-12345678": "b"}
+    script = "; ".join(f"mkdir -p {name}; printf {x} >{name}/site" for name, x in sites.items())
+    pool = "/var/lib/diloco/run/learner-ids"
+    shell = ("run", "--rm", "-T", "--entrypoint", "sh", "prepare", "-ec")
+    secured.compose(*shell, f"mkdir {pool}; cd {pool}; {script}")
+    secured.compose("up", "--detach", "--no-build", "--scale=evaluator=0")
+    wait_for(lambda: len(secured.learners("live")) == len(sites), "three live learners")
+    assert {name: x["site"] for name, x in secured.learners().items()} == sites

@@ -59,3 +59,28 @@ def test_the_settings_of_diloco_init_reach_the_containers(tmp_path, monkeypatch)
     assert shlex.split(learner["environment"]["DILOCO_COMMAND"])[1:] == ["train.py", *arguments]
     assert prepare["environment"]["DILOCO_TOTAL_TOKENS"] == "20B"
     assert not prepare["environment"].get("DILOCO_RECIPE"), "the run decides whether to flatten"
+
+
+@pytest.mark.integration
+def test_a_projects_paths_and_added_settings_are_its_own(tmp_path, monkeypatch) -> None:
+    for name in ("COMPOSE_FILE", "COMPOSE_PROJECT_NAME"):
+        monkeypatch.delenv(name, raising=False)
+    (tmp_path / "train.py").touch()
+    run_shell("diloco init train.py", tmp_path)
+    (tmp_path / "mine.yaml").write_text("services: {learner: {volumes: [./data:/data]}}")
+    added = {"DILOCO_KEEP_SNAPSHOTS": "5", "DILOCO_CONNECTIONS": "2", "HF_HOME": "/tmp/hf"}
+    settings = tmp_path / "compose.env"
+    overlays = f"/compose.yaml:{ROOT}/compose/observability.yaml:mine.yaml"
+    lines = [f"{name}={value}\n" for name, value in added.items()]
+    settings.write_text(settings.read_text().replace("/compose.yaml", overlays) + "".join(lines))
+    run_shell("docker compose --env-file compose.env config --output config.yaml", tmp_path)
+    found = yaml.safe_load((tmp_path / "config.yaml").read_text())["services"]
+    for name in ("prepare", "synchronizer", "standby", "learner", "learner-b", "evaluator"):
+        assert added.items() <= found[name]["environment"].items(), name
+    mounts = [x for name in ("learner", "prometheus") for x in found[name]["volumes"]]
+    assert {x["source"] for x in mounts if x["type"] == "bind"} == {
+        f"{tmp_path}/data",
+        f"{ROOT}/compose/observability/prometheus.yml",
+        f"{ROOT}/k8s/chart/files/alerts.yml",
+    }
+    assert found["prepare"]["build"]["context"] == str(ROOT)

@@ -23,7 +23,8 @@ from tests.support.deploy.manifests import pods, walk
 from tests.support.documents import ROOT, run_shell
 from tests.support.fleet.command_line import diloco, refused
 
-FILES = {"run.toml", "Dockerfile", ".dockerignore", "compose.env", "values.yaml"}
+FILES = {"run.toml", "Dockerfile", ".dockerignore", "values.yaml"}
+FILES |= {"compose.env", "compose.project.yaml"}
 AWKWARD = ("--note", 'it\'s "$HOME" #1 \\n', "größe: no")
 
 
@@ -129,7 +130,9 @@ def test_an_installed_package_finds_the_clone_that_pip_recorded(tmp_path, monkey
     refused(diloco("init", "train.py"), "CONFIG_INVALID", "--clone")
     record.write_text(json.dumps({"url": clone.as_uri()}))
     assert "'../the clone/k8s/playground.sh'" in diloco("init", "train.py").stdout
-    assert compose_settings()["COMPOSE_FILE"] == '"../the clone/compose/compose.yaml"'
+    assert compose_settings()["COMPOSE_FILE"] == (
+        '"compose.project.yaml:../the clone/compose/compose.yaml"'
+    )
 
 
 @pytest.mark.integration

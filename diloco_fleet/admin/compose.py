@@ -1,0 +1,60 @@
+"""Finds a running Compose fleet and its operator's certificate, through the docker command.
+
+Whoever may use the container engine can read every volume anyway, so this grants nothing new.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+DEFAULT_PROJECT: Final = "decoupled-diloco"
+"""The name that compose/compose.yaml gives its project."""
+
+_NAMING: Final = re.compile(r"""(?m)^(?:export )?COMPOSE_PROJECT_NAME\s*=\s*["']?([\w-]+)""")
+_PUBLISHED: Final = re.compile(r"(?m)^(\w+) .*?:(\d+)->50051/tcp")
+_OPERATOR: Final = "/var/lib/diloco/certs/operator/operator"
+_CALL_S: Final = 30.0
+
+
+def project_here() -> str:
+    """Returns the Compose project of the shell or the working directory; empty if there is none."""
+    if name := os.environ.get("COMPOSE_PROJECT_NAME"):
+        return name
+    for file in (
+        *reversed(os.environ.get("COMPOSE_ENV_FILES", "").split(",")),
+        "compose.env",
+        ".env",
+    ):
+        with suppress(OSError):
+            if names := _NAMING.findall(Path(file).read_text(errors="replace")):
+                return str(names[-1])
+    return DEFAULT_PROJECT if Path("compose.yaml").exists() else ""
+
+
+def synchronizers_of(project: str) -> dict[str, str]:
+    """Returns the containers of a project's running synchronizers, by their published address."""
+    labels = (f"com.docker.compose.project={project}", "org.decoupled-diloco.role=synchronizer")
+    filters = [f"--filter=label={label}" for label in labels]
+    listed = _docker("ps", *filters, "--format={{.ID}} {{.Ports}}") if project else ""
+    return dict(sorted((f"127.0.0.1:{port}", x) for x, port in _PUBLISHED.findall(listed)))
+
+
+def copy_operator(container: str, folder: Path) -> None:
+    """Copies the operator's TLS files out of a synchronizer's container, if it has them."""
+    _docker("cp", f"{container}:{_OPERATOR}/.", str(folder))
+
+
+def _docker(*arguments: str) -> str:
+    """Returns the output of a command; empty if Docker is missing or refuses."""
+    try:
+        done = subprocess.run(
+            ["docker", *arguments], capture_output=True, text=True, check=True, timeout=_CALL_S
+        )
+    except (OSError, subprocess.SubprocessError):
+        return ""
+    return done.stdout
