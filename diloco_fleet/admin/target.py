@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -16,7 +16,7 @@ from decoupled_diloco.config.flags import ADDRESSES
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.security.credentials import Security
 from diloco_fleet.admin import compose
-from diloco_fleet.admin.kubernetes.hub import forwarded_synchronizers
+from diloco_fleet.admin.kubernetes.hub import copy_operator, forward_synchronizers
 from diloco_fleet.admin.security_options import or_operator, security_of, security_options
 from diloco_fleet.run_files import RUNS_FOLDER, RunFiles, find_run, read_fleet
 
@@ -132,11 +132,14 @@ def open_in_cluster(flags: Mapping[str, Any]) -> Iterator[Target]:
     """Yields the fleet that `cluster_options` select. Errors in the block get its pods' names.
 
     Raises:
-        UsageError: as `security_of` and `forwarded_synchronizers`.
+        UsageError: as `security_of` and `forward_synchronizers`.
     """
     security = security_of(flags, is_run_dir=False)
     warn = partial(click.echo, err=True)
-    with forwarded_synchronizers(flags["namespace"] or NAMESPACE, flags["context"], warn) as pods:
+    namespace = flags["namespace"] or NAMESPACE
+    with ExitStack() as stack:
+        pods, hubs = forward_synchronizers(stack, namespace, flags["context"], warn)
+        security = stack.enter_context(or_operator(security, partial(copy_operator, hubs, warn)))
         target = Target(address=",".join(pods), security=security, pods=pods)
         try:
             yield target

@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from datetime import datetime
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import click
 
@@ -21,6 +21,8 @@ from decoupled_diloco.files import storage_errors
 from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.storage import presence
 from diloco_fleet.admin import compose
+from diloco_fleet.admin.kubernetes.cluster import Cluster, open_cluster
+from diloco_fleet.admin.kubernetes.hub import copy_operator
 from diloco_fleet.admin.security_options import or_operator, security_of, security_options
 from diloco_fleet.admin.target import NAMESPACE
 from diloco_fleet.chaos.injector import Injector, refuse_impossible
@@ -32,9 +34,6 @@ from diloco_fleet.chaos.schedule import Injection, draw_schedule
 from diloco_fleet.chaos.targets import missing_role
 from diloco_fleet.local.command_argument import TakesCommand
 from diloco_fleet.run_files import RUNS_FOLDER, RunFiles
-
-if TYPE_CHECKING:
-    from diloco_fleet.admin.kubernetes.cluster import Cluster
 
 EXIT_NOT_PASSED: Final = 1
 """Exit code of a scenario whose verdict is failed or aborted."""
@@ -198,7 +197,7 @@ def _run_all(
     interruption = Interruption()
     with ExitStack() as stack:
         clusters = _lock(fleet, interruption, stack)
-        fetch = partial(_copy_operator, fleet)
+        fetch = partial(_copy_operator, fleet, clusters)
         fleet = replace(fleet, security=stack.enter_context(or_operator(fleet.security, fetch)))
         stack.enter_context(_interruptible(interruption))
         runtime = Runtime(echo=_echo, interruption=interruption)
@@ -237,8 +236,9 @@ def _run_all(
     return EXIT_OK if all(x == "passed" for x in verdicts) else EXIT_NOT_PASSED
 
 
-def _copy_operator(fleet: _Fleet, folder: Path) -> None:
+def _copy_operator(fleet: _Fleet, clusters: list[Cluster], folder: Path) -> None:
     """Fetches the operator's TLS files of a deployed fleet."""
+    copy_operator(clusters, _echo, folder)
     if fleet.injector == "docker" and (found := compose.synchronizers_of(fleet.project)):
         compose.copy_operator(next(iter(found.values())), folder)
 
@@ -254,7 +254,6 @@ def _lock(fleet: _Fleet, interruption: Interruption, stack: ExitStack) -> list[C
         if not fleet.is_new:
             stack.enter_context(lock_fleet(name))
         return []
-    from diloco_fleet.admin.kubernetes.cluster import open_cluster
     from diloco_fleet.chaos.kubernetes.lease import lock_namespace
 
     def lost(why: str) -> None:
@@ -262,7 +261,7 @@ def _lock(fleet: _Fleet, interruption: Interruption, stack: ExitStack) -> list[C
 
     clusters = [
         stack.enter_context(closing(open_cluster(fleet.namespace, context)))
-        for context in fleet.contexts or (None,)
+        for context in fleet.contexts or ("",)
     ]
     # In a fixed order, two experiments cannot each hold a Lease that the other one needs.
     for cluster in sorted(clusters, key=lambda x: x.context):

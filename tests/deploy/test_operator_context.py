@@ -1,11 +1,12 @@
-"""Operator commands reach a fleet through a fake Kubernetes API, with the real client."""
+"""Operator commands reach a fleet through a fake Kubernetes API, with the real kubectl."""
 
 from __future__ import annotations
 
 import asyncio
+import base64
 import json
 from collections.abc import AsyncIterator, Iterator
-from contextlib import ExitStack, asynccontextmanager
+from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
@@ -15,8 +16,7 @@ from safetensors.torch import load_file
 from decoupled_diloco.security.identity import Role
 from decoupled_diloco.security.tokens import KnownTokens
 from synchronizer_server.rpc.guard import identify_by
-from tests.support.chaos import fake_cluster
-from tests.support.chaos.fake_cluster import FakeCluster, write_config
+from tests.support.chaos.fake_cluster import FakeCluster, kubeconfig
 from tests.support.fleet.command_line import diloco
 from tests.support.fleet.fake_admin import Admin, served
 from tests.support.messages import mentions
@@ -24,20 +24,19 @@ from tests.support.synchronizer.access_kit import seeded
 from tests.support.synchronizer.fake_learner import TENSORS, FakeLearner, LoopbackLeader, serving
 from tests.support.tls_files import Authority, Tokens
 
+pytestmark = pytest.mark.integration
+
 BOTH = ("--context", "hub", "--context", "site")
 
 
 @pytest.fixture
-def clusters(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[dict[str, FakeCluster]]:
+def clusters(tmp_path: Path) -> Iterator[dict[str, FakeCluster]]:
     """The current context is a site without synchronizers. The API of ``lost`` only fails."""
     fakes = {"hub": FakeCluster(), "site": FakeCluster(), "lost": FakeCluster()}
     for index in range(2):
         fakes["site"].end(f"synchronizer-{index}")
     fakes["lost"].refused["GET", "pods"] = 503
-    with ExitStack() as stack:
-        urls = {x: stack.enter_context(fake_cluster.serving(fake)) for x, fake in fakes.items()}
-        config = str(write_config(tmp_path, urls["site"], **urls))
-        monkeypatch.setattr("kubernetes.config.kube_config.KUBE_CONFIG_DEFAULT_LOCATION", config)
+    with kubeconfig(tmp_path, fakes["site"], **fakes):
         yield fakes
 
 
@@ -108,6 +107,14 @@ def test_a_missing_permission_is_named(clusters: dict[str, FakeCluster]) -> None
     assert mentions(diloco("status", *BOTH).output, "create pods/portforward", "context hub")
 
 
+def test_a_refused_port_forward_is_not_blamed_on_the_synchronizers(
+    clusters: dict[str, FakeCluster],
+) -> None:
+    clusters["hub"].refused["POST", "portforward"] = 403
+    [line] = diloco("status", *BOTH).output.splitlines()
+    assert mentions(line, "synchronizer-0 cannot be reached", "pods/portforward")
+
+
 @asynccontextmanager
 async def secured(
     root: Path, proof: str
@@ -150,3 +157,25 @@ async def test_an_operator_exports_and_drains_over_tls(
 
         assert (await ask("drain", "a", "--reason=repairs", *flags)).exit_code == 0
         assert "repairs" in str(await learner.expect("drain"))
+
+
+def secret_of(flags: list[str]) -> dict[str, str]:
+    files = (base64.b64encode(Path(x.partition("=")[2]).read_bytes()).decode() for x in flags)
+    return dict(zip(("ca.crt", "tls.crt", "tls.key"), files, strict=True))
+
+
+@pytest.mark.asyncio
+async def test_the_operators_certificate_comes_from_the_releases_secret(
+    clusters: dict[str, FakeCluster], tmp_path: Path
+) -> None:
+    hub = clusters["hub"]
+    async with secured(tmp_path, "certificate") as (fleet, learner, flags):
+        place(hub, synchronizer_1=fleet.address)
+        hub.add("Secret", "operator-tls", data=secret_of(flags))
+        done = await asyncio.to_thread(diloco, "drain", "a", "--reason=repairs", *BOTH)
+        assert done.exit_code == 0, done.output
+        assert "repairs" in str(await learner.expect("drain"))
+
+        hub.refused["GET", "secrets"] = 403
+        done = await asyncio.to_thread(diloco, "status", *BOTH)
+        assert mentions(done.output, "no permission for secrets/operator-tls", "--tls-cert")

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
+import base64
 import json
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import Any, Final
+from urllib.parse import quote
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
-from diloco_fleet.admin.kubernetes.errors import cluster_errors, command_not_run
-from diloco_fleet.admin.kubernetes.forward import Tunnel
+from diloco_fleet.admin.kubernetes.kubectl import Kubectl
 
 Object = dict[str, Any]
 """An API object as parsed JSON."""
@@ -20,48 +21,30 @@ FLEET: Final = "app.kubernetes.io/part-of=decoupled-diloco"
 ROLE: Final = "app.kubernetes.io/component"
 """The label that names the role of a pod."""
 
-_CALL_S: Final = 10.0
 _COMMAND_S: Final = 30.0
-_ERRORS: Final = 3
-"""The exec channel that carries a command's exit status."""
+_GROUPS: Final = {
+    "statefulsets": "apis/apps",
+    "jobs": "apis/batch",
+    "networkpolicies": "apis/networking.k8s.io",
+    "leases": "apis/coordination.k8s.io",
+    "selfsubjectaccessreviews": "apis/authorization.k8s.io",
+}
+_OUTSIDE_NAMESPACES: Final = ("nodes", "selfsubjectaccessreviews")
 
 
-def open_cluster(namespace: str, context: str | None = None) -> Cluster:
-    """Opens a namespace using the kubeconfig, or else the in-cluster configuration.
-
-    Args:
-        namespace: the fleet's namespace.
-        context: the kubeconfig context; None for the current one.
+def open_cluster(namespace: str, context: str = "") -> Cluster:
+    """Opens a namespace in a kubeconfig context, by default the current one.
 
     Raises:
         UsageError: ENGINE_UNAVAILABLE if no cluster is reachable. The message names the cause.
     """
-    try:
-        from kubernetes import client, config
-    except ImportError as error:
-        raise UsageError(
-            Reason.ENGINE_UNAVAILABLE,
-            "reaching a cluster needs the Python package kubernetes: pip install kubernetes",
-        ) from error
-    configuration = client.Configuration()
-    try:
-        try:
-            config.load_kube_config(client_configuration=configuration, context=context)
-        except config.ConfigException:
-            if context is not None:
-                raise
-            config.load_incluster_config(client_configuration=configuration)
-    except (config.ConfigException, OSError) as error:
-        raise UsageError(
-            Reason.ENGINE_UNAVAILABLE,
-            f"no cluster is known: {error}; set KUBECONFIG, or give --context",
-        ) from error
-    cluster = Cluster(lambda: client.ApiClient(configuration), namespace, context or "")
+    cluster = Cluster(Kubectl(namespace, context), namespace, context)
     try:
         cluster.may("get", "pods")
     except DilocoError as error:
         cluster.close()
-        raise UsageError(Reason.ENGINE_UNAVAILABLE, error.message) from error
+        advice = "" if context else "; set KUBECONFIG, or give --context"
+        raise UsageError(Reason.ENGINE_UNAVAILABLE, error.message + advice) from error
     return cluster
 
 
@@ -72,25 +55,15 @@ class Cluster:
     with the cluster's message.
 
     Args:
-        connect: creates an API client. Each exec and port forward needs its own, because the
-            library patches the client while it connects.
+        kubectl: reaches the cluster, and is closed with it.
         namespace: the fleet's namespace.
         context: the name of its kubeconfig context; empty for the current one.
     """
 
-    def __init__(self, connect: Callable[[], Any], namespace: str, context: str = "") -> None:
-        from kubernetes import client
-
+    def __init__(self, kubectl: Kubectl, namespace: str, context: str = "") -> None:
+        self.kubectl = kubectl
         self.namespace = namespace
         self.context = context
-        self._connect = connect
-        self._client = connect()
-        self._core = client.CoreV1Api(self._client)
-        self._apps = client.AppsV1Api(self._client)
-        self._batch = client.BatchV1Api(self._client)
-        self._networking = client.NetworkingV1Api(self._client)
-        self._leases = client.CoordinationV1Api(self._client)
-        self._reviews = client.AuthorizationV1Api(self._client)
 
     @property
     def where(self) -> str:
@@ -98,49 +71,50 @@ class Cluster:
         return self._in_context(f"namespace {self.namespace}")
 
     def close(self) -> None:
-        """Closes the client's connections."""
-        self._client.close()
+        """Ends kubectl."""
+        self.kubectl.close()
 
     # -- reading ----------------------------------------------------------------------------------
 
     def pods(self, selector: str = FLEET) -> list[Object]:
         """Pods, by labels."""
-        return self._items(self._core.list_namespaced_pod, label_selector=selector)
+        return self.items("pods", selector)
 
     def pod(self, name: str) -> Object:
         """One pod."""
-        return self._one(f"pod {name}", self._core.read_namespaced_pod, name, self.namespace)
+        return self.call("GET", f"pods/{name}")
 
     def workloads(self) -> list[Object]:
         """Returns the fleet's StatefulSets and Jobs, each with its kind.
 
         They are matched by their pods' labels, because Jobs created by a JobSet lack the fleet's.
         """
-        listers = {
-            "StatefulSet": self._apps.list_namespaced_stateful_set,
-            "Job": self._batch.list_namespaced_job,
-        }
         key, _, value = FLEET.partition("=")
         return [
             {**found, "kind": kind}
-            for kind, lister in listers.items()
-            for found in self._items(lister)
+            for kind in ("StatefulSet", "Job")
+            for found in self.items(f"{kind.lower()}s")
             if labels_of_pods(found).get(key) == value
         ]
 
     def policies(self) -> list[Object]:
         """Every NetworkPolicy of the namespace."""
-        return self._items(self._networking.list_namespaced_network_policy)
+        return self.items("networkpolicies")
 
     def node(self, name: str) -> Object:
         """A node."""
-        return self._one(f"node {name}", self._core.read_node, name)
+        return self.call("GET", f"nodes/{name}")
 
     def nodes(self, selector: str) -> list[Object]:
         """Nodes, by labels."""
-        answer = self._one("nodes", self._core.list_node, label_selector=selector)
-        found: list[Object] = answer["items"]
-        return found
+        return self.items("nodes", selector)
+
+    def secret(self, name: str) -> dict[str, bytes]:
+        """The contents of a Secret by key; empty if it is missing."""
+        data = {}
+        with may_be_gone():
+            data = self.call("GET", f"secrets/{name}").get("data") or {}
+        return {key: base64.b64decode(value) for key, value in data.items()}
 
     def may(
         self, verb: str, resource: str, *, group: str = "", only: str = "", whole: bool = False
@@ -165,27 +139,23 @@ class Cluster:
             "kind": "SelfSubjectAccessReview",
             "spec": {"resourceAttributes": attributes},
         }
-        create = self._reviews.create_self_subject_access_review
-        return bool(self._one("rights", create, body)["status"].get("allowed"))
+        return bool(self.call("POST", "selfsubjectaccessreviews", body)["status"].get("allowed"))
 
     # -- changing ---------------------------------------------------------------------------------
 
     def mark_pod(self, name: str, labels: Mapping[str, str | None]) -> None:
         """Sets a pod's labels; None removes one. A missing pod is not an error."""
-        patch = {"metadata": {"labels": dict(labels)}}
-        change = self._core.patch_namespaced_pod
         with may_be_gone():
-            self._one(f"pod {name}", change, name, self.namespace, patch)
+            self.call("PATCH", f"pods/{name}", {"metadata": {"labels": dict(labels)}})
 
     def add_ephemeral_container(
         self, name: str, container: Object, *, dry_run: bool = False
     ) -> None:
         """Adds a container to a running pod. With ``dry_run``, only checks that it is admitted."""
-        # The client sends a dict as a strategic merge patch, which keeps the earlier containers.
+        # A strategic merge keeps the earlier containers.
         patch = {"spec": {"ephemeralContainers": [container]}}
-        change = self._core.patch_namespaced_pod_ephemeralcontainers
-        options = {"dry_run": "All"} if dry_run else {}
-        self._one(f"pod {name}", change, name, self.namespace, patch, **options)
+        query = "dryRun=All" if dry_run else ""
+        self.call("PATCH", f"pods/{name}/ephemeralcontainers", patch, query=query)
 
     def delete_pod(self, pod: Object, *, grace_s: int | None = None) -> None:
         """Deletes a pod, unless another pod has taken its name.
@@ -197,9 +167,7 @@ class Cluster:
         options: Object = {"preconditions": {"uid": pod["metadata"]["uid"]}}
         if grace_s is not None:
             options["gracePeriodSeconds"] = grace_s
-        name = pod["metadata"]["name"]
-        delete = self._core.delete_namespaced_pod
-        self._one(f"pod {name}", delete, name, self.namespace, body=options)
+        self.call("DELETE", f"pods/{pod['metadata']['name']}", options)
 
     def evict_pod(self, pod: Object) -> None:
         """Evicts a pod, unless another pod has taken its name.
@@ -214,32 +182,28 @@ class Cluster:
             "metadata": {"name": meta["name"], "namespace": self.namespace},
             "deleteOptions": {"preconditions": {"uid": meta["uid"]}},
         }
-        evict = self._core.create_namespaced_pod_eviction
-        self._one(f"pod {meta['name']}", evict, meta["name"], self.namespace, eviction)
+        self.call("POST", f"pods/{meta['name']}/eviction", eviction)
 
     def patch_stateful_set(self, name: str, patch: Object) -> None:
         """Changes a StatefulSet."""
-        change = self._apps.patch_namespaced_stateful_set
-        self._one(f"StatefulSet {name}", change, name, self.namespace, patch)
+        self.call("PATCH", f"statefulsets/{name}", patch)
 
     def patch_node(self, name: str, patch: Object) -> None:
         """Changes a node."""
-        self._one(f"node {name}", self._core.patch_node, name, patch)
+        self.call("PATCH", f"nodes/{name}", patch)
 
     def create_policy(self, policy: Object) -> None:
         """Creates a NetworkPolicy."""
-        create = self._networking.create_namespaced_network_policy
-        self._one(policy["metadata"]["name"], create, self.namespace, policy)
+        self.call("POST", "networkpolicies", policy)
 
     def delete_policy(self, name: str) -> None:
         """Deletes a NetworkPolicy; one that is gone already is no error."""
-        delete = self._networking.delete_namespaced_network_policy
         with may_be_gone():
-            self._one(f"NetworkPolicy {name}", delete, name, self.namespace)
+            self.call("DELETE", f"networkpolicies/{name}")
 
     def lease(self, name: str) -> Object:
         """A Lease."""
-        return self._one(f"Lease {name}", self._leases.read_namespaced_lease, name, self.namespace)
+        return self.call("GET", f"leases/{name}")
 
     def write_lease(self, lease: Object) -> Object:
         """Creates a Lease, or replaces it at its resource version. Returns the stored Lease.
@@ -247,12 +211,9 @@ class Cluster:
         Raises:
             ConflictError: the Lease already exists or has changed.
         """
-        name = lease["metadata"]["name"]
         if "resourceVersion" in lease["metadata"]:
-            replace = self._leases.replace_namespaced_lease
-            return self._one(f"Lease {name}", replace, name, self.namespace, lease)
-        create = self._leases.create_namespaced_lease
-        return self._one(f"Lease {name}", create, self.namespace, lease)
+            return self.call("PUT", f"leases/{lease['metadata']['name']}", lease)
+        return self.call("POST", "leases", lease)
 
     def delete_lease(self, lease: Object) -> None:
         """Deletes a Lease if it has not changed since it was read."""
@@ -260,88 +221,36 @@ class Cluster:
         options = {
             "preconditions": {"uid": meta["uid"], "resourceVersion": meta["resourceVersion"]}
         }
-        delete = self._leases.delete_namespaced_lease
-        self._one(f"Lease {meta['name']}", delete, meta["name"], self.namespace, body=options)
+        self.call("DELETE", f"leases/{meta['name']}", options)
 
     # -- inside a pod -----------------------------------------------------------------------------
 
     def execute(self, pod: str, container: str, command: Sequence[str]) -> tuple[int | None, str]:
-        """Runs a command in a container.
-
-        Returns:
-            The exit code and the output. The code is None if the connection ended without one.
+        """Runs a command in a container, and returns its exit code and output as `Kubectl.run`.
 
         Raises:
             DilocoError: TARGET_NOT_FOUND also if the container is not running.
         """
-        from kubernetes import stream
-
-        with self._streaming_to(pod) as core:
-            connection = stream.stream(
-                core.connect_get_namespaced_pod_exec,
-                pod,
-                self.namespace,
-                container=container,
-                command=list(command),
-                stdin=False,
-                stdout=True,
-                stderr=True,
-                tty=False,
-                binary=True,  # else each frame is decoded alone, and may end within a character
-                _preload_content=False,
-            )
-            try:
-                connection.run_forever(timeout=_COMMAND_S)
-                if connection.is_open():
-                    raise DilocoError(
-                        Reason.FAULT_IMPOSSIBLE,
-                        f"{command[0]} in pod {pod} does not end within {_COMMAND_S:g} s",
-                    )
-                end = connection.read_channel(_ERRORS)
-                # Some client versions return "" instead of bytes for empty output.
-                output = (connection.read_stdout() or b"") + (connection.read_stderr() or b"")
-            finally:
-                connection.close()
-                # close() leaves the socket open if the other side closed first.
-                connection.sock.shutdown()
-            return _exit_code(end, pod), output.decode(errors="replace")
-
-    def dial(self, pod: str, port: int) -> Tunnel:
-        """Returns a connection to a port of a pod, as ``kubectl port-forward`` makes them."""
-        from kubernetes import stream
-
-        with self._streaming_to(pod) as core:
-            forward = core.connect_get_namespaced_pod_portforward
-            opened = stream.stream(
-                forward, pod, self.namespace, ports=str(port), _preload_content=False
-            )
-            return Tunnel(opened.sock)
-
-    @contextmanager
-    def _streaming_to(self, pod: str) -> Iterator[Any]:
-        """Yields the core API on a client of its own."""
-        from kubernetes import client
-
-        with closing(self._connect()) as own, cluster_errors(self._in_context(f"pod {pod}")):
-            yield client.CoreV1Api(own)
+        arguments = ("exec", pod, f"--container={container}", "--", *command)
+        return self.kubectl.run(self._in_context(f"pod {pod}"), *arguments, timeout_s=_COMMAND_S)
 
     # -- calls ------------------------------------------------------------------------------------
 
-    def _items(self, lister: Callable[..., Any], **kwargs: str) -> list[Object]:
-        answer = self._one(f"namespace {self.namespace}", lister, self.namespace, **kwargs)
-        found: list[Object] = answer["items"]
+    def items(self, resource: str, selector: str = "") -> list[Object]:
+        """Returns the objects of a resource, such as ``jobs``, by labels."""
+        return list(self.call("GET", resource, query=f"labelSelector={quote(selector)}")["items"])
+
+    def call(self, method: str, path: str, body: object = None, *, query: str = "") -> Object:
+        """Makes a request for a path such as ``pods/NAME``, and returns the answer."""
+        resource = path.partition("/")[0]
+        scope = "" if resource in _OUTSIDE_NAMESPACES else f"namespaces/{self.namespace}/"
+        url = quote(f"/{_GROUPS.get(resource, 'api')}/v1/{scope}{path}")
+        answer = self.kubectl.request(self._in_context(path), method, f"{url}?{query}", body)
+        found: Object = json.loads(answer)
         return found
 
     def _in_context(self, what: str) -> str:
         return f"{what} of context {self.context}" if self.context else what
-
-    def _one(
-        self, what: str, method: Callable[..., Any], *args: object, **kwargs: object
-    ) -> Object:
-        with cluster_errors(self._in_context(what)):
-            answer = method(*args, **kwargs, _preload_content=False, _request_timeout=_CALL_S)
-        found: Object = json.loads(answer.data)
-        return found
 
 
 @contextmanager
@@ -372,22 +281,3 @@ def grpc_port(pod: Object) -> int:
         name = pod["metadata"]["name"]
         raise DilocoError(Reason.TARGET_NOT_FOUND, f"{name} has no port that is called grpc")
     return found[0]
-
-
-def _exit_code(end: bytes, pod: str) -> int | None:
-    """Parses the exit code from an exec status; None if there is no status.
-
-    Raises:
-        DilocoError: see `command_not_run`.
-    """
-    try:
-        status = json.loads(end)
-    except ValueError:
-        return None
-    if status.get("status") == "Success":
-        return 0
-    causes = status.get("details", {}).get("causes", [])
-    codes = [x.get("message", "") for x in causes if x.get("reason") == "ExitCode"]
-    if not codes or not codes[0].isdigit():
-        raise command_not_run(f"pod {pod}", status.get("message", ""))
-    return int(codes[0])

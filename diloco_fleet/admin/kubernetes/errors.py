@@ -1,31 +1,29 @@
-"""Translates Kubernetes API errors into DilocoError."""
+"""Translates the errors of kubectl and of the Kubernetes API into DilocoError."""
 
 from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterator
-from contextlib import contextmanager
-from typing import Any, Final
+from http import HTTPStatus
+from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason
 
-_FORBIDDEN: Final = 403
-_NOT_FOUND: Final = 404
-_CONFLICT: Final = 409
-_HELD_UP: Final = 429
-_NOT_RUNNING: Final = (
-    "does not have a host assigned",
-    "pod does not exist",
-    "container not found",
-    "CONTAINER_EXITED",
-    "container is not created or running",
-    "cannot exec in a stopped",
+_LOG: Final = re.compile(r"(?m)^[IWE]\d{4} .*\n?")
+_EXITED: Final = re.compile(r"command terminated with exit code (\d+)\n?\Z")
+_NOT_RUNNING: Final = re.compile(
+    r"does not have a host assigned|pod does not exist|container not found|CONTAINER_EXITED"
+    r"|container is not created or running|cannot exec in a stopped|in a completed pod"
+    r"|\(NotFound\)|pods \S+ not found"
 )
 """Messages by which API server, kubelet and runtimes report a stopped container.
 
 No status code identifies this case.
 """
+_UNREACHABLE: Final = re.compile(
+    r"Unable to connect to the server|connection to the server \S+ was refused|must be logged in"
+)
+_BROKEN_OFF: Final = re.compile(r"error stream|websocket: close|unexpected EOF|connection reset")
 
 
 class ConflictError(DilocoError):
@@ -36,81 +34,49 @@ class HeldUpError(DilocoError):
     """A disruption budget does not allow it now."""
 
 
-@contextmanager
-def cluster_errors(what: str) -> Iterator[None]:
-    """Translates the errors of calls to the cluster.
+def without_log(text: str) -> str:
+    """Returns what kubectl has told the user, on one line."""
+    return " ".join(_LOG.sub("", text).split())
+
+
+def failure_of(what: str, text: str) -> tuple[int | None, str]:
+    """Reads the standard error of a ``kubectl exec`` that has failed.
+
+    Returns:
+        The command's exit code and standard error, or None and nothing if the connection broke.
 
     Raises:
-        ConflictError: for a conflict.
-        HeldUpError: a disruption budget blocks the eviction.
-        DilocoError: TARGET_NOT_FOUND, ENGINE_UNAVAILABLE or FAULT_IMPOSSIBLE.
+        DilocoError: the command did not begin. TARGET_NOT_FOUND if the container is not running,
+            ENGINE_UNAVAILABLE, or else FAULT_IMPOSSIBLE.
     """
-    import urllib3
-    from kubernetes.client.exceptions import ApiException
+    if exited := _EXITED.search(text):
+        return int(exited[1]), _LOG.sub("", text[: exited.start()])
+    text = without_log(text)
+    if _NOT_RUNNING.search(text):
+        raise DilocoError(Reason.TARGET_NOT_FOUND, f"{what} does not run now: {text}")
+    if _UNREACHABLE.search(text):
+        raise refusal_of(what, 0, text.encode())
+    if _BROKEN_OFF.search(text):
+        return None, ""
+    raise DilocoError(Reason.FAULT_IMPOSSIBLE, f"no command can be run in {what}: {text}")
 
+
+def refusal_of(what: str, status: int, body: bytes) -> DilocoError:
+    """Returns the error for an answer of the API, or with status 0 for the lack of one."""
     try:
-        yield
-    except ApiException as error:
-        raise _translate(error, what) from error
-    except (urllib3.exceptions.HTTPError, OSError) as error:
-        raise DilocoError(
-            Reason.ENGINE_UNAVAILABLE, f"the cluster does not answer for {what}: {error}"
-        ) from error
-
-
-def command_not_run(what: str, text: str) -> DilocoError:
-    """Returns the error for a command that the cluster accepted but could not run.
-
-    The reason is TARGET_NOT_FOUND if the container is not running, otherwise FAULT_IMPOSSIBLE.
-    """
-    if _is_not_running(text):
-        return DilocoError(Reason.TARGET_NOT_FOUND, f"{what} does not run now: {text}")
-    return DilocoError(Reason.FAULT_IMPOSSIBLE, f"no command can be run in {what}: {text}")
-
-
-def _is_not_running(text: str) -> bool:
-    return any(words in text for words in _NOT_RUNNING)
-
-
-def _translate(error: Any, what: str) -> DilocoError:  # noqa: ANN401 - its package may be missing
-    text = _message(error)
-    status = error.status or _status_of_handshake(text)
-    if _is_not_running(text):
-        return command_not_run(what, text)
-    if status == _NOT_FOUND:
+        text = without_log(json.loads(body)["message"])
+    except (TypeError, ValueError, KeyError):
+        text = without_log(body.decode(errors="replace"))
+    if status == HTTPStatus.NOT_FOUND:
         return DilocoError(Reason.TARGET_NOT_FOUND, f"{what} is gone: {text}")
-    if status == _CONFLICT:
+    if status == HTTPStatus.CONFLICT:
         return ConflictError(Reason.CONFIG_CONFLICT, f"{what} has changed: {text}")
-    if status == _HELD_UP:
+    if status == HTTPStatus.TOO_MANY_REQUESTS:
         return HeldUpError(Reason.FAULT_IMPOSSIBLE, f"{what} cannot be evicted now: {text}")
-    if status == _FORBIDDEN:
+    if status == HTTPStatus.FORBIDDEN:
         return DilocoError(Reason.FAULT_IMPOSSIBLE, f"no permission for {what}: {text}")
-    if not status or status >= 500 or status == 401:
+    if status in {0, HTTPStatus.UNAUTHORIZED} or status >= HTTPStatus.INTERNAL_SERVER_ERROR:
         return DilocoError(
             Reason.ENGINE_UNAVAILABLE, f"the cluster does not answer for {what}: {text}"
         )
     return DilocoError(Reason.FAULT_IMPOSSIBLE, f"the cluster rejected a call for {what}: {text}")
-
-
-def _message(error: Any) -> str:  # noqa: ANN401 - see above
-    text = _message_in(error.body)
-    if not text:
-        # A rejected WebSocket handshake reports its status, headers and body in one string.
-        text, *rest = str(error.reason).split(" -+-+- ", 2)
-        if len(rest) == 2:
-            text += f": {_message_in(rest[1]) or rest[1]}"
-    return " ".join(text.split())
-
-
-def _message_in(body: str | bytes | None) -> str:
-    """The message of a Status in JSON; empty for anything else."""
-    try:
-        return str(json.loads(body or "")["message"])
-    except (TypeError, ValueError, KeyError):
-        return ""
-
-
-def _status_of_handshake(text: str) -> int:
-    """Returns the HTTP status of a rejected WebSocket handshake; 0 if it is unknown."""
-    found = re.search(r"\bstatus (\d+)\b", text)
-    return int(found[1]) if found else 0

@@ -63,6 +63,7 @@ _NEVER: Final[Mapping[FaultKind, str]] = {
 _SCALED: Final = "statefulsets"
 _WATCHING: Final = (
     ("list", "pods", ""),
+    ("get", "pods", ""),
     ("create", "pods/exec", ""),
 )
 _RIGHTS: Final[Mapping[FaultKind, tuple[tuple[str, str, str], ...]]] = {
@@ -193,8 +194,9 @@ class KubernetesInjector(Injector):
         """Returns the address of a local port that leads to a synchronizer."""
         pod = self._fleet.stable_pod(name)
         port = grpc_port(self._fleet.pod(name))
-        forward = Forward(partial(self._fleet.cluster(name).dial, pod, port), name)
-        return self._stack.enter_context(forward).address
+        forward = self._stack.enter_context(Forward(self._fleet.cluster(name).kubectl, pod, port))
+        forward.wait()
+        return forward.address
 
     def look(self) -> Sample:
         """See `Injector.look`."""

@@ -1,21 +1,27 @@
-"""A fake Kubernetes API over HTTP for the real client. Deleted pods are recreated at once."""
+"""A fake Kubernetes API, in this process or over HTTP for kubectl. Deleted pods return at once."""
 
 from __future__ import annotations
 
 import asyncio
 import json
+import ssl
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
+from urllib.parse import parse_qsl
 
+import pytest
 import yaml
-from aiohttp import WSMsgType, web
+from aiohttp import web
 
 from diloco_fleet.admin.kubernetes.cluster import Cluster
-from tests.support.chaos.fake_exec import Answer, break_off, respond
+from diloco_fleet.admin.kubernetes.errors import failure_of, refusal_of
+from tests.support.chaos.fake_exec import Answer, NotRun, kubectl_says, respond
+from tests.support.chaos.fake_forward import forward
+from tests.support.programs import require
 
 NAMESPACE = "diloco"
 NOWHERE = ("127.0.0.1:9", "127.0.0.1:9")
@@ -32,6 +38,16 @@ PLURALS = {
     "networkpolicies": "NetworkPolicy",
     "leases": "Lease",
     "nodes": "Node",
+    "secrets": "Secret",
+    "configmaps": "ConfigMap",
+    "services": "Service",
+}
+_PODS = {"name": "pods", "singularName": "pod", "namespaced": True, "kind": "Pod", "verbs": ["get"]}
+_DISCOVERY = {
+    "/version": {"major": "1", "minor": "32", "gitVersion": "v1.32.0"},
+    "/api": {"kind": "APIVersions", "versions": ["v1"]},
+    "/apis": {"kind": "APIGroupList", "groups": []},
+    "/api/v1": {"kind": "APIResourceList", "groupVersion": "v1", "resources": [_PODS]},
 }
 
 
@@ -86,7 +102,7 @@ class FakeCluster:
 
     def add(self, kind: str, name: str, **values: Any) -> Object:
         self._version += 1
-        made = {"metadata": {"name": name, "labels": {}}, **values}
+        made = {"metadata": {"name": name, "namespace": NAMESPACE, "labels": {}}, **values}
         made["metadata"] |= {"uid": f"uid-{self._version}", "resourceVersion": str(self._version)}
         self.objects[kind][name] = made
         return made
@@ -117,6 +133,7 @@ class FakeCluster:
         pod = self.add(
             "Pod",
             name,
+            apiVersion="v1",
             spec={
                 "nodeName": node,
                 "hostname": hostname,
@@ -135,6 +152,7 @@ class FakeCluster:
                 "containerStatuses": [{"name": role, "restartCount": 0, "state": {"running": {}}}],
             },
         )
+        pod["kind"] = "Pod"
         meta = pod["metadata"]
         meta["labels"] = labels | ({INDEX: str(index)} if kind == "Job" else {})
         meta["ownerReferences"] = [{"kind": kind, "name": workload, "controller": True}]
@@ -202,6 +220,7 @@ class FakeCluster:
     # -- what is asked ----------------------------------------------------------------------------
 
     def handle(self, method: str, path: str, query: dict[str, str], body: Any) -> Object:
+        self.asked.append(f"{method} {path}")
         parts = path.strip("/").split("/")
         if "selfsubjectaccessreviews" in parts:
             wanted = body["spec"]["resourceAttributes"]
@@ -331,14 +350,18 @@ class _Server:
 
     async def answer(self, request: web.Request) -> web.StreamResponse:
         parts = request.path.split("/")
-        self._fake.asked.append(f"{request.method} {request.path}")
+        if request.path in _DISCOVERY:
+            return web.json_response(_DISCOVERY[request.path])
         if parts[-1] in {"exec", "portforward"} and parts[-2] not in self._fake.objects["Pod"]:
-            return web.json_response({"message": f"pods {parts[-2]} not found"}, status=404)
+            return _refusal(404, f"pods {parts[-2]} not found")
         if parts[-1] == "exec":
             answer = self._fake.execute(parts[-2], request.query.getall("command"))
             return await respond(request, answer)
         if parts[-1] == "portforward":
-            return await self._forward(request, parts[-2])
+            # As under a Role without `get`, kubectl must fall back from a WebSocket to SPDY.
+            if request.method == "GET" or ("POST", "portforward") in self._fake.refused:
+                return _refusal(403, 'cannot use resource "pods/portforward"')
+            return await forward(request, lambda: self._fake.ports.get(parts[-2]))
         # Of JSON patches, which are lists, nothing is known here.
         assert request.method != "PATCH" or "strategic-merge-patch" in request.content_type
         text = await request.text()
@@ -347,36 +370,49 @@ class _Server:
                 request.method, request.path, dict(request.query), json.loads(text or "null")
             )
         except RefusedError as refused:
-            return web.json_response({"message": str(refused)}, status=refused.status)
+            return _refusal(refused.status, str(refused))
         return web.json_response(found)
 
-    async def _forward(self, request: web.Request, pod: str) -> web.StreamResponse:
-        socket = web.WebSocketResponse(protocols=["v4.channel.k8s.io"])
-        await socket.prepare(request)
-        port = int(request.query["ports"])
-        for channel in b"\x00\x01":
-            await socket.send_bytes(bytes([channel]) + port.to_bytes(2, "little"))
-        if pod not in self._fake.ports:
-            return await break_off(request, socket)
-        reader, writer = await asyncio.open_connection("127.0.0.1", self._fake.ports[pod])
 
-        async def back() -> None:
-            while data := await reader.read(65536):
-                await socket.send_bytes(b"\x00" + data)
-            await socket.close()
+def _refusal(code: int, message: str) -> web.Response:
+    reason = {403: "Forbidden", 404: "NotFound"}.get(code, "")
+    status = {"apiVersion": "v1", "kind": "Status", "status": "Failure", "reason": reason}
+    return web.json_response({**status, "code": code, "message": message}, status=code)
 
-        task = asyncio.create_task(back())
-        async for message in socket:
-            if message.type is WSMsgType.BINARY:
-                writer.write(message.data[1:])
-                await writer.drain()
-        writer.close()
-        await task
-        return socket
+
+class FakeKubectl:
+    """Stands in for `Kubectl`, and asks a fake cluster in this process."""
+
+    def __init__(self, fake: FakeCluster) -> None:
+        self._fake = fake
+        self._lock = threading.Lock()
+
+    def request(self, what: str, method: str, url: str, body: object = None) -> bytes:
+        path, _, query = url.partition("?")
+        with self._lock:
+            try:
+                sent = json.loads(json.dumps(body))
+                found = self._fake.handle(method, path, dict(parse_qsl(query)), sent)
+            except RefusedError as refused:
+                raise refusal_of(what, refused.status, str(refused).encode()) from None
+            return json.dumps(found).encode()
+
+    def run(self, what: str, *arguments: str, timeout_s: float) -> tuple[int | None, str]:
+        _, pod, _, _, *command = arguments
+        answer: Answer = NotRun(f'pods "{pod}" not found')
+        with self._lock:
+            if pod in self._fake.objects["Pod"]:
+                answer = self._fake.execute(pod, command)
+        if not isinstance(answer, NotRun) and answer[0] == 0:
+            return answer
+        return failure_of(what, kubectl_says(answer))[0], answer[1]
+
+    def close(self) -> None:
+        """Has nothing to close."""
 
 
 @contextmanager
-def serving(fake: FakeCluster) -> Iterator[str]:
+def serving(fake: FakeCluster, tls: ssl.SSLContext | None = None) -> Iterator[str]:
     """Serves a fake cluster from a thread; yields where."""
     loop = asyncio.new_event_loop()
 
@@ -385,14 +421,14 @@ def serving(fake: FakeCluster) -> Iterator[str]:
         application.router.add_route("*", "/{path:.*}", _Server(fake).answer)
         runner = web.AppRunner(application, shutdown_timeout=1.0)
         await runner.setup()
-        await web.TCPSite(runner, "127.0.0.1", 0).start()
+        await web.TCPSite(runner, "127.0.0.1", 0, ssl_context=tls).start()
         return runner
 
     runner = loop.run_until_complete(start())
     thread = threading.Thread(target=loop.run_forever, daemon=True)
     thread.start()
     try:
-        yield f"http://127.0.0.1:{runner.addresses[0][1]}"
+        yield f"{'https' if tls else 'http'}://127.0.0.1:{runner.addresses[0][1]}"
     finally:
         asyncio.run_coroutine_threadsafe(runner.cleanup(), loop).result(30)
         loop.call_soon_threadsafe(loop.stop)
@@ -402,17 +438,21 @@ def serving(fake: FakeCluster) -> Iterator[str]:
 
 @contextmanager
 def cluster_of(fake: FakeCluster, context: str = "") -> Iterator[Cluster]:
-    """A cluster that asks a fake one through the real client."""
-    from kubernetes import client
+    """A cluster that asks a fake one."""
+    yield Cluster(cast("Any", FakeKubectl(fake)), NAMESPACE, context)
 
-    with serving(fake) as address:
-        configuration = client.Configuration()
-        configuration.host = address
-        cluster = Cluster(lambda: client.ApiClient(configuration), NAMESPACE, context)
-        try:
-            yield cluster
-        finally:
-            cluster.close()
+
+@contextmanager
+def kubeconfig(folder: Path, current: FakeCluster, **others: FakeCluster) -> Iterator[Path]:
+    """Serves fake clusters, and makes them the only ones that the real kubectl knows."""
+    require("kubectl", "conda-forge has it in the package kubernetes-client")
+    with ExitStack() as stack, pytest.MonkeyPatch.context() as patch:
+        server = stack.enter_context(serving(current))
+        urls = {name: stack.enter_context(serving(fake)) for name, fake in others.items()}
+        file = write_config(folder, server, **urls)
+        patch.setenv("KUBECONFIG", str(file))
+        patch.setenv("KUBECACHEDIR", str(folder / "cache"))
+        yield file
 
 
 def write_config(folder: Path, server: str, **others: str) -> Path:
@@ -420,6 +460,8 @@ def write_config(folder: Path, server: str, **others: str) -> Path:
     file = folder / "config"
     servers = {"fake": server, **others}
     config = {
+        "apiVersion": "v1",
+        "kind": "Config",
         "current-context": "fake",
         "contexts": [{"name": x, "context": {"cluster": x, "user": "me"}} for x in servers],
         "clusters": [{"name": x, "cluster": {"server": url}} for x, url in servers.items()],

@@ -1,11 +1,9 @@
-"""Responses of a fake cluster to exec and port-forward requests."""
+"""Responses of a fake cluster to exec requests."""
 
 from __future__ import annotations
 
 import json
-import struct
 from dataclasses import dataclass
-from socket import SO_LINGER, SOL_SOCKET
 from typing import Any
 
 from aiohttp import web
@@ -34,25 +32,26 @@ async def respond(request: web.Request, answer: Answer) -> web.StreamResponse:
     """Answers a request to run a command."""
     if isinstance(answer, NotRun) and answer.status:
         return web.Response(text=answer.why, status=answer.status)
-    socket = web.WebSocketResponse(protocols=["v4.channel.k8s.io"])
+    socket = web.WebSocketResponse(protocols=["v5.channel.k8s.io"])
     await socket.prepare(request)
     said = b"" if isinstance(answer, NotRun) else answer[1].encode()
     for start in range(0, len(said), FRAME_BYTES):
         await socket.send_bytes(b"\x01" + said[start : start + FRAME_BYTES])
     if end := _end(answer):
         await socket.send_bytes(b"\x03" + json.dumps(end).encode())
-    await socket.close()
+        await socket.close()
+    elif request.transport is not None:
+        request.transport.close()
     return socket
 
 
-async def break_off(request: web.Request, socket: web.WebSocketResponse) -> web.StreamResponse:
-    """Resets the connection on the first write, like a pod whose port is closed."""
-    await socket.receive()
-    if request.transport is not None:
-        at_once = struct.pack("ii", 1, 0)
-        request.transport.get_extra_info("socket").setsockopt(SOL_SOCKET, SO_LINGER, at_once)
-        request.transport.abort()
-    return socket
+def kubectl_says(answer: Answer) -> str:
+    """Returns the standard error of `kubectl exec` after a failure."""
+    if isinstance(answer, NotRun):
+        return f"error: {answer.why}\n"
+    if answer[0] is None:
+        return "error: error reading from error stream: websocket: close 1006\n"
+    return f"command terminated with exit code {answer[0]}\n"
 
 
 def _end(answer: Answer) -> dict[str, Any]:
@@ -62,5 +61,5 @@ def _end(answer: Answer) -> dict[str, Any]:
     code, _ = answer
     if code:
         cause = {"reason": "ExitCode", "message": str(code)}
-        return {"status": "Failure", "details": {"causes": [cause]}}
+        return {"status": "Failure", "reason": "NonZeroExitCode", "details": {"causes": [cause]}}
     return {} if code is None else {"status": "Success"}

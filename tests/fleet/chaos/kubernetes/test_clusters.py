@@ -7,7 +7,6 @@ from contextlib import ExitStack
 
 import pytest
 from click.testing import CliRunner
-from kubernetes.config import kube_config
 
 from benchmarks.harness.polling import wait_for
 from decoupled_diloco.errors import DilocoError, UsageError
@@ -23,7 +22,7 @@ from diloco_fleet.chaos.scenario_file import load_scenario
 from diloco_fleet.commands import chaos
 from tests.support.chaos.bench import CUT as CUT_OFF
 from tests.support.chaos.bench import DRAIN, FREEZE, KILL, inject_into_pods
-from tests.support.chaos.fake_cluster import NOWHERE, FakeCluster, cluster_of, serving, write_config
+from tests.support.chaos.fake_cluster import NOWHERE, FakeCluster, cluster_of, kubeconfig
 from tests.support.deploy.chart import render
 from tests.support.messages import mentions
 
@@ -175,10 +174,9 @@ def test_a_missing_right_names_its_cluster(both, far):
     assert mentions(both.refusal(KILL), "create pods/exec", "diloco", "dc-a")
 
 
+@pytest.mark.integration
 def test_every_context_is_locked_and_released(hub, far, monkeypatch, tmp_path):
-    with serving(hub) as one, serving(far) as other:
-        file = write_config(tmp_path, one, far=other)
-        monkeypatch.setattr(kube_config, "KUBE_CONFIG_DEFAULT_LOCATION", str(file))
+    with kubeconfig(tmp_path, hub, far=far):
         monkeypatch.chdir(tmp_path)
         far.is_restricted = True
         line = "run datacenter-partition --injector kubernetes --context fake --context far "

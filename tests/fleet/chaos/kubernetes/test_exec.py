@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+
 import pytest
 
 from decoupled_diloco.errors import DilocoError, Reason
-from diloco_fleet.admin.kubernetes.cluster import Cluster
+from diloco_fleet.admin.kubernetes.cluster import Cluster, open_cluster
 from diloco_fleet.chaos.kubernetes.fleet import KubernetesFleet
 from diloco_fleet.chaos.kubernetes.pods import freeze, signal_pod, thaw
-from tests.support.chaos.fake_cluster import FakeCluster
+from tests.support.chaos.fake_cluster import NAMESPACE, FakeCluster, cluster_of, kubeconfig
 from tests.support.chaos.fake_exec import FRAME_BYTES, Answer, NotRun
 
 POD = "synchronizer-0"
@@ -18,6 +22,16 @@ NOT_RUNNING = {
     "just ended": NotRun("failed to exec in container: container is in CONTAINER_EXITED state"),
     "no node": NotRun('{"message": "pod synchronizer-0 does not have a host assigned"}', 400),
 }
+
+
+@pytest.fixture(params=["stand-in", pytest.param("kubectl", marks=pytest.mark.integration)])
+def cluster(request: pytest.FixtureRequest, fake: FakeCluster, tmp_path: Path) -> Iterator[Cluster]:
+    if request.param == "kubectl":
+        with kubeconfig(tmp_path, fake), closing(open_cluster(NAMESPACE)) as made:
+            yield made
+    else:
+        with cluster_of(fake) as made:
+            yield made
 
 
 @pytest.mark.parametrize("case", NOT_RUNNING)

@@ -1,23 +1,17 @@
-"""Kubernetes: refusals, the experiment Lease, and port forwarding."""
+"""Kubernetes: refusals and the experiment Lease."""
 
 from __future__ import annotations
 
-import builtins
 import copy
-import socket
 import threading
-from functools import partial
 from pathlib import Path
-from typing import Any
 
 import pytest
 from click.testing import CliRunner
-from kubernetes.config import kube_config
 
 from benchmarks.harness.polling import wait_for
-from decoupled_diloco.errors import EXIT_USAGE, Reason, UsageError
-from diloco_fleet.admin.kubernetes.cluster import Cluster, Object, open_cluster
-from diloco_fleet.admin.kubernetes.forward import Forward
+from decoupled_diloco.errors import EXIT_USAGE, UsageError
+from diloco_fleet.admin.kubernetes.cluster import Cluster, Object
 from diloco_fleet.chaos.injector import refuse_impossible
 from diloco_fleet.chaos.kubernetes.injector import KubernetesInjector
 from diloco_fleet.chaos.kubernetes.lease import LEASE, clear_up, lock_namespace
@@ -38,7 +32,7 @@ from tests.support.chaos.bench import (
     SLOW,
     inject_into_pods,
 )
-from tests.support.chaos.fake_cluster import NAMESPACE, NOWHERE, FakeCluster, serving, write_config
+from tests.support.chaos.fake_cluster import NAMESPACE, NOWHERE, FakeCluster, kubeconfig
 from tests.support.messages import mentions
 
 NOT_POSSIBLE = {"slow-link", "everything"}
@@ -100,34 +94,6 @@ def test_a_right_that_is_missing_is_named_before_anything_begins(
     assert pod_injector.refusal(fault) == ""
     fake.forbidden.add(right)
     assert f"no permission to {' '.join(right)}" in pod_injector.refusal(fault)
-
-
-def test_missing_package_error_names_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
-    real = builtins.__import__
-
-    def without(name: str, *args: Any, **kwargs: Any) -> Any:
-        if name.partition(".")[0] == "kubernetes":
-            raise ImportError(name)
-        return real(name, *args, **kwargs)
-
-    monkeypatch.setattr(builtins, "__import__", without)
-    with pytest.raises(UsageError, match="pip install kubernetes") as caught:
-        open_cluster("diloco")
-    assert caught.value.reason is Reason.ENGINE_UNAVAILABLE
-    assert caught.value.exit_code == EXIT_USAGE
-
-
-def test_unknown_cluster_error_explains_how_to_select_one(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
-    monkeypatch.delenv("KUBERNETES_SERVICE_HOST", raising=False)
-    config = tmp_path / "config"
-    config.write_text("")
-    monkeypatch.setattr(kube_config, "KUBE_CONFIG_DEFAULT_LOCATION", str(config))
-    for context in (None, "nowhere"):
-        with pytest.raises(UsageError, match="no cluster is known") as caught:
-            open_cluster("diloco", context)
-        assert caught.value.reason is Reason.ENGINE_UNAVAILABLE
 
 
 def test_every_synchronizer_needs_an_address(cluster: Cluster) -> None:
@@ -288,53 +254,15 @@ def test_a_lease_is_lost_before_it_ends_though_its_renewal_hangs(
     assert not fake.objects["Lease"]
 
 
-# -- through the cluster --------------------------------------------------------------------------
-
-
-def test_a_port_leads_to_the_pod_and_ends_with_the_watch(
-    fake: FakeCluster, cluster: Cluster
-) -> None:
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        fake.ports["synchronizer-0"] = server.getsockname()[1]
-
-        def echo() -> None:
-            connection, _ = server.accept()
-            with connection:
-                while data := connection.recv(1024):
-                    connection.sendall(data.upper())
-
-        thread = threading.Thread(target=echo, daemon=True)
-        thread.start()
-        with Forward(partial(cluster.dial, "synchronizer-0", 50051), "synchronizer-0") as forward:
-            host, port = forward.address.split(":")
-            with socket.create_connection((host, int(port)), timeout=60) as near:
-                near.sendall(b"hello")
-                assert near.recv(1024) == b"HELLO"
-            thread.join(60)
-            assert not thread.is_alive(), "the pod hears of the end"
-    with pytest.raises(OSError, match="refused"):
-        socket.create_connection((host, int(port)), timeout=60)
-
-
-def test_connection_to_a_closed_pod_port_ends(cluster: Cluster) -> None:
-    """The client can then reconnect. An exception in the relay thread fails this test."""
-    with Forward(partial(cluster.dial, "synchronizer-0", 50051), "synchronizer-0") as forward:
-        host, port = forward.address.split(":")
-        with socket.create_connection((host, int(port)), timeout=60) as near:
-            near.sendall(b"hello")
-            assert near.recv(1024) == b""
-
-
 # -- the command ----------------------------------------------------------------------------------
 
 
+@pytest.mark.integration
 def test_refused_scenario_leaves_no_lease_behind(
     fake: FakeCluster, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     """The cluster is the one of KUBECONFIG."""
-    with serving(fake) as server:
-        file = write_config(tmp_path, server)
-        monkeypatch.setattr(kube_config, "KUBE_CONFIG_DEFAULT_LOCATION", str(file))
+    with kubeconfig(tmp_path, fake):
         monkeypatch.chdir(tmp_path)
         arguments = ["run", "slow-link", "--injector", "kubernetes"]
         result = CliRunner().invoke(chaos.command, arguments, standalone_mode=False)

@@ -17,14 +17,13 @@ from typing import Any
 import grpc
 import pytest
 from click.testing import CliRunner
-from kubernetes.config import kube_config
 
 from decoupled_diloco.rpc.settings_proto import settings_to_proto
 from decoupled_diloco.v1 import admin_pb2, admin_pb2_grpc, types_pb2
 from diloco_fleet.chaos.kubernetes.pods import FROZEN
 from diloco_fleet.chaos.kubernetes.policies import CUT
 from diloco_fleet.commands import chaos
-from tests.support.chaos.fake_cluster import FakeCluster, serving, write_config
+from tests.support.chaos.fake_cluster import FakeCluster, kubeconfig
 from tests.support.run_settings import run_settings
 
 pytestmark = pytest.mark.integration
@@ -223,9 +222,7 @@ def test_a_scenario_of_everything_runs_to_its_verdict(
     fake.answers["tail"] = run.written
     (tmp_path / "all.toml").write_text(SCENARIO)
     monkeypatch.chdir(tmp_path)
-    with served(fake, run), serving(fake) as server:
-        file = write_config(tmp_path, server)
-        monkeypatch.setattr(kube_config, "KUBE_CONFIG_DEFAULT_LOCATION", str(file))
+    with served(fake, run), kubeconfig(tmp_path, fake):
         arguments = ["run", "all.toml", "--injector", "kubernetes", "--out", "result"]
         result = CliRunner().invoke(chaos.command, arguments, standalone_mode=False)
     if result.exception is not None:
