@@ -73,8 +73,10 @@ def command(
     clone = _short_path(_checked(clone or _installed_from()))
     words = (_in_project(script), *arguments)
     budget = "" if total_tokens is None else _budget(total_tokens)
+    name = re.sub(r"[^a-z0-9]+", "-", Path.cwd().name.lower()).strip("-") or "train"
     fields = {
-        "name": re.sub(r"[^a-z0-9]+", "-", Path.cwd().name.lower()).strip("-") or "train",
+        "name": name,
+        "image": f"{name}:dev",
         "total_tokens": budget or "20B",
         "hash_if_no_budget": "" if budget else "# ",
         "length": f"{budget} tokens" if budget else "the script's passes over its data",
@@ -87,7 +89,7 @@ def command(
         "compose_clone": _for_compose(os.path.join(".", clone)),
         **_commands(words, nproc_per_node),
     }
-    written = [_write(Path(name), fields) for name in _FILES]
+    written = [_write(Path(file), fields) for file in _FILES]
     summary = _ALL_WRITTEN if all(written) else _SOME_KEPT
     click.echo(f"\n{summary.substitute(fields)}\n{_NEXT_STEPS.substitute(fields)}")
 
