@@ -32,7 +32,7 @@ SURFACE = {
         --data-cache-mb --automatic --recipe --help-all """
     + CORPUS,
     "init": "--total-tokens --nproc-per-node --clone",
-    "prepare": "--settings-only --run-dir --key-file --config --data-mode " + CORPUS,
+    "prepare": "--compose --settings-only --run-dir --key-file --config --data-mode " + CORPUS,
     "status": "--run-dir --address --json --watch " + CLUSTER + SECURITY,
     "doctor": "--address --run-dir --role --device --model --embedding --step-seconds "
     "--probe-seconds --island --wait-seconds --json " + SECURITY,
