@@ -27,7 +27,13 @@ _FAST: Final = {
     "codec_down": "int4",
 }
 _FINETUNE: Final = {**_FAST, "outer_optimizer": "nesterov"}
-_OF_PAPER: Final = {**LONG_INTERVAL, "codec_up": "bf16", "codec_down": "bf16", "weighting": "paper"}
+_OF_PAPER: Final = {
+    **LONG_INTERVAL,
+    "codec_up": "bf16",
+    "codec_down": "bf16",
+    "weighting": "paper",
+    "merge": "rda",
+}
 
 RECIPES: Final[Mapping[str, Mapping[str, object]]] = {
     AUTO_RECIPE: _FAST,

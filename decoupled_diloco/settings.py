@@ -121,10 +121,11 @@ class RunSettings:
         bounds=(1e-3, 1.0),
     )
     merge: str = choice(
-        "rda",
-        "how outer gradients are combined; embeddings are always averaged",
+        "rescaled",
+        "how pushes are combined; rescaled: their average, at their mean length; rda: their mean "
+        "direction, at that length. Embeddings are always averaged",
         Group.MERGING,
-        of=("rda", "average"),
+        of=("rescaled", "rda", "average"),
     )
     weighting: str = choice(
         "tokens",
@@ -134,7 +135,7 @@ class RunSettings:
     )
     granularity: str = choice(
         "tensor",
-        "unit over which RDA computes norms",
+        "unit over which the merge computes norms",
         Group.MERGING,
         of=("tensor", "fragment", "row"),
     )
@@ -149,7 +150,7 @@ class RunSettings:
     )
     outer_learning_rate: float = setting(
         0.4,
-        "learning rate of the outer optimizer; with rda, keep learning rate / (1 - momentum) "
+        "learning rate of the outer optimizer; keep learning rate / (1 - momentum) "
         "between 1 and 1.5. Use 1 with sgd and 0.8 with heloco. isoloco and cgad have defaults of "
         "their own, and so has isoloco-wide with recipe classic",
         Group.MERGING,
@@ -157,7 +158,7 @@ class RunSettings:
     )
     outer_momentum: float = setting(
         0.7,
-        "Nesterov momentum of the outer SGD; 0 is plain SGD, 0.9 is far too high with rda",
+        "Nesterov momentum of the outer SGD; 0 is plain SGD, 0.9 is far too high",
         Group.MERGING,
         bounds=(0.0, 0.9999),
     )

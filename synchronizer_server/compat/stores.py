@@ -21,7 +21,7 @@ FIRST_SETTINGS: Final = frozenset({
 })  # fmt: skip
 """The settings that every release knows. A file may lack any other."""
 
-FORMER_VALUES: Final[Mapping[str, Any]] = {"recipe": CLASSIC, "weighting": "paper"}
+FORMER_VALUES: Final[Mapping[str, Any]] = {"recipe": CLASSIC, "weighting": "paper", "merge": "rda"}
 """What these settings stand for in a file that lacks them, although their defaults differ."""
 
 

@@ -1,9 +1,14 @@
-"""Merges contributions into one outer gradient by weighted average or RDA (paper appendix D.2).
+"""Merges contributions into one outer gradient.
 
-RDA (radial-directional averaging) keeps the length of one learner's outer gradient where a plain
-average of nearly orthogonal vectors would shrink it. For each unit (a tensor, a fragment or a row),
+A plain average of nearly orthogonal vectors is shorter than each of them. Two methods keep the
+length of one learner's outer gradient, for each unit (a tensor, a fragment or a row):
 
-    merged = (sum w*|v| / sum w) * unit(sum w*unit(v)).
+    rescaled = (sum w*|v| / sum w) * unit(sum w*v)
+    rda      = (sum w*|v| / sum w) * unit(sum w*unit(v))
+
+RDA (radial-directional averaging) is the paper's, from appendix D.2. It ignores how hard a site
+pulls, so where sites pull against each other, the heavier one wins outright. The rescaled average
+comes to rest where the average does.
 """
 
 from __future__ import annotations
@@ -28,11 +33,9 @@ MIN_NORM: Final = 1e-30
 _MAX_RELATIVE_WEIGHT: Final = 2.0**20
 _MAX_HELD_BYTES_PER_ELEMENT: Final = 8
 
-# The units of RDA in a fragment.
-
 
 class Granularity(StrEnum):
-    """What RDA treats as one vector, with a norm and a direction of its own.
+    """What a merge treats as one vector, with a norm and a direction of its own.
 
     TENSOR is the piece where a tensor is cut; ROW is a row along the first dimension of a piece
     with two dimensions or more (a piece with fewer is one row).
@@ -57,6 +60,7 @@ def units_of(pieces: Sequence[Piece], granularity: Granularity) -> Units:
 class MergeMethod(StrEnum):
     """How contributions are merged."""
 
+    RESCALED = "rescaled"
     RDA = "rda"
     AVERAGE = "average"
 
@@ -71,7 +75,7 @@ class Accumulator:
     Weights are relative to the first one, so the fp32 sums cannot overflow.
 
     Args:
-        units: the units of RDA.
+        units: the units whose lengths are kept.
         method: how to merge.
 
     Attributes:
@@ -83,8 +87,9 @@ class Accumulator:
         self.num_contributions = 0
         self.total_weight = 0.0
         self._units = units
-        self._is_rda = method is MergeMethod.RDA
-        self._num_weighted = self._held_bytes = 0
+        self._method = method
+        self._weights: list[float] = []
+        self._held_bytes = 0
         self._unit_weight = 0.0
         self._vectors: list[Term] = []
         self._directions: list[Term] = []
@@ -92,7 +97,11 @@ class Accumulator:
         self._has_moved = np.zeros(len(units), dtype=np.bool_)
 
     def add(
-        self, vector: Vector, weight: float, norms: Doubles | None = None, count: int = 1
+        self,
+        vector: Vector,
+        weight: float,
+        norms: Doubles | None = None,
+        parts: Sequence[float] = (),
     ) -> None:
         """Adds one validated contribution, which must not change afterwards.
 
@@ -100,23 +109,24 @@ class Accumulator:
             vector: outer gradient v of n finite elements.
             weight: its weight, finite and not negative; 0 merges nothing.
             norms: the norms of its units, where they are known; that saves a pass.
-            count: the contributions that it stands for; see `sums`.
+            parts: the weights of the contributions that it stands for; see `sums`.
         """
         assert len(vector) == self._units.ends[-1], "validated before"
         assert 0 <= weight < math.inf, "weights come from contribution_weight"
-        self.num_contributions += count
+        self.num_contributions += len(parts) or 1
         if weight == 0:
             return
         self.total_weight += weight
         relative = self._relative(weight)
         self._vectors.append(Term(vector, relative))
-        if self._is_rda:
+        if self._method is not MergeMethod.AVERAGE:
             norms = Sum(vector, units=self._units).norms() if norms is None else norms
             is_resolved = norms >= MIN_NORM
             self._norms += relative * norms * is_resolved
-            self._has_moved |= norms > 0
-            self._directions.append(Term(vector, ratio(relative, norms, is_resolved)))
-        self._num_weighted += count
+            if self._method is MergeMethod.RDA:
+                self._has_moved |= norms > 0
+                self._directions.append(Term(vector, ratio(relative, norms, is_resolved)))
+        self._weights += parts or [weight]
         self._held_bytes += vector.nbytes
         if self._held_bytes > _MAX_HELD_BYTES_PER_ELEMENT * len(vector):
             self._fold(1.0)
@@ -128,11 +138,18 @@ class Accumulator:
     def summing(self, factor: float) -> Measuring[Sum]:
         """Computes `result`."""
         units = self._units
-        if self._num_weighted == 0:
+        if not self._weights:
             return Sum(np.zeros(units.ends[-1], dtype=np.float32))
         total = self.total_weight / self._unit_weight
-        if self._num_weighted == 1 or not self._is_rda:
+        if len(self._weights) == 1 or self._method is MergeMethod.AVERAGE:
             return Sum(*self._vectors, scale=factor / total)
+        if self._method is MergeMethod.RESCALED:
+            lengths = yield Sum(*self._vectors, units=units)
+            # Averaging shortens orthogonal vectors by this factor. Any further loss of length
+            # comes from sites that pull against each other, and restoring it would overshoot.
+            most = self.total_weight / math.hypot(*self._weights)
+            gain = ratio(self._norms, lengths, lengths >= MIN_NORM).clip(1.0, most)
+            return Sum(*self._vectors, units=units, scale=factor * gain / total)
         lengths = yield Sum(*self._directions, units=units)
         has_direction = lengths >= MIN_DIRECTION * total
         scale = ratio(factor * self._norms / total, lengths, has_direction)

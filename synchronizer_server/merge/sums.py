@@ -1,8 +1,7 @@
 """Sums the pushes of one site, so that a single vector can stand for all of them in the merge.
 
-The weighted average needs ``sum w*v``. RDA needs ``sum w*unit(v)`` and ``sum w*|v|``, of which only
-the first is a vector. A site's sum is therefore the mean of its directions times the mean of its
-norms, and the merge uses the mean of the norms in place of the sum's own norm.
+A site's sum is the weighted average of its pushes. For RDA, it is the mean of their directions
+times the mean of their norms. The merge uses the mean of the norms in place of the sum's own norm.
 """
 
 from __future__ import annotations
@@ -63,12 +62,12 @@ def sum_of(
         vectors: the outer gradients, each of n finite elements.
         weights: their weights.
         norms: for each, the norms of all units of the whole push.
-        units: the units of RDA.
+        units: the units of the merge.
         method: how the round merges.
     """
     summands = Summands.of(weights, norms)
     shares = [weight / summands.weight for weight in weights]
-    if method is MergeMethod.AVERAGE:
+    if method is not MergeMethod.RDA:
         return Sum(*map(Term, vectors, shares))
     factors = (ratio(share, x, x >= MIN_NORM) for share, x in zip(shares, norms, strict=True))
     return Sum(*map(Term, vectors, factors), units=units, scale=summands.norms)

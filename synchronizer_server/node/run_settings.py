@@ -35,7 +35,7 @@ logger = logging.getLogger(__name__)
 
 _DEFAULTS: Final = {x.name: x.default for x in settings_of(RunSettings)}
 _IN_EVERY_LISTING: Final = FIRST_SETTINGS - {
-    "strategy", "trainer_json", "overlap", "merge", "granularity", "error_feedback", *OF_STORES,
+    "strategy", "trainer_json", "overlap", "granularity", "error_feedback", *OF_STORES,
 }  # fmt: skip
 """`diloco prepare` of every release writes these, and may omit the others unless they are given."""
 

@@ -12,6 +12,7 @@ _PAPER = {
     "codec_up": "bf16",
     "codec_down": "bf16",
     "weighting": "paper",
+    "merge": "rda",
     "data_mode": "shards",
 }
 

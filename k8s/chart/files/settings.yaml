@@ -13,7 +13,7 @@ run:
   grace_min: {"default": 0.25}
   startup_wait_s: {"default": 60.0}
   smoothing: {"default": 0.2}
-  merge: {"default": "rda", "choices": ["rda", "average"]}
+  merge: {"default": "rescaled", "choices": ["rescaled", "rda", "average"]}
   weighting: {"default": "tokens", "choices": ["paper", "tokens"]}
   granularity: {"default": "tensor", "choices": ["tensor", "fragment", "row"]}
   outer_optimizer: {"default": "isoloco-dense"}

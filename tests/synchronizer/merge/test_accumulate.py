@@ -1,4 +1,4 @@
-"""Average and RDA against references written in plain float64 Python."""
+"""The merges against references written in plain float64 Python."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from hypothesis import strategies as st
 from decoupled_diloco.codecs import get_codec
 from decoupled_diloco.kernels import Units
 from decoupled_diloco.layout import Piece
+from decoupled_diloco.settings import RunSettings
 from synchronizer_server.merge import accumulate
 from synchronizer_server.merge.accumulate import Accumulator, Granularity, MergeMethod, units_of
 from tests.support.properties import examples
@@ -25,7 +26,9 @@ PIECES = [
 ]
 NUM_ELEMENTS = sum(piece.num_elements for piece in PIECES)
 METHODS = [(MergeMethod.AVERAGE, Granularity.TENSOR)] + [
-    (MergeMethod.RDA, granularity) for granularity in Granularity
+    (method, granularity)
+    for method in (MergeMethod.RESCALED, MergeMethod.RDA)
+    for granularity in Granularity
 ]
 
 
@@ -46,7 +49,7 @@ def units(granularity: Granularity) -> list[range]:
 def reference(
     vectors: list[list[float]], weights: list[float], method: MergeMethod, granularity: Granularity
 ) -> list[float]:
-    """Weighted average or RDA, spelled out."""
+    """Each method, spelled out."""
     total = math.fsum(weights)
     merged = [
         math.fsum(w * v[i] for v, w in zip(vectors, weights, strict=True)) / total
@@ -57,6 +60,11 @@ def reference(
     for unit in units(granularity):
         norms = [math.sqrt(math.fsum(v[i] ** 2 for i in unit)) for v in vectors]
         mean_norm = math.fsum(w * n for w, n in zip(weights, norms, strict=True)) / total
+        if method is MergeMethod.RESCALED:
+            length = math.sqrt(math.fsum(merged[i] ** 2 for i in unit))
+            for i in unit if length else ():
+                merged[i] *= min(mean_norm / length, total / math.hypot(*weights))
+            continue
         direction = [
             math.fsum(
                 w * v[i] / n for v, w, n in zip(vectors, weights, norms, strict=True) if n > 0
@@ -129,6 +137,22 @@ def test_a_single_contributor_is_merged_into_itself(
     silent = torch.full_like(vector, 5.0)
     assert torch.equal(merge([vector], [weight], method, granularity), vector)
     assert torch.equal(merge([silent, vector], [0.0, weight], method, granularity), vector)
+
+
+@pytest.mark.parametrize("weights", [[4.0, 1.0], [1.0] * 8, [9.0] + [1.0] * 15])
+def test_sites_that_pull_apart_come_to_rest_at_their_mixture(weights: list[float]) -> None:
+    """The last site wants 1 and the others 0. Under RDA, it would have no say."""
+    targets = [0.0] * (len(weights) - 1) + [1.0]
+    model = torch.zeros(NUM_ELEMENTS)
+    for _ in range(200):
+        pushes = [0.2 * (model - target) for target in targets]
+        model -= merge(pushes, weights, MergeMethod(RunSettings().merge))
+    torch.testing.assert_close(model, torch.full_like(model, weights[-1] / sum(weights)))
+
+
+def test_the_rescaled_average_of_orthogonal_pushes_is_as_long_as_each() -> None:
+    pushes = list(3 * torch.eye(NUM_ELEMENTS)[:8])
+    assert merge(pushes, [1.0] * 8, MergeMethod.RESCALED).norm() == pytest.approx(3)
 
 
 @pytest.mark.parametrize("granularity", list(Granularity))

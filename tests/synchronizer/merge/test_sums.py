@@ -36,7 +36,7 @@ def test_merging_the_sums_of_sites_equals_merging_their_pushes(method, sites):
         own, at = slice(at, at + count), at + count
         summands = Summands.of(weights[own], norms[own])
         total = sum_of(vectors[own], weights[own], norms[own], UNITS, method).dense()
-        relayed.add(total, summands.weight, summands.norms, count)
+        relayed.add(total, summands.weight, summands.norms, summands.weights)
     expected = direct.result().dense()
     errors = Sum(relayed.result().dense() - expected, units=UNITS).norms()
     assert (errors <= 1e-6 * Sum(expected, units=UNITS).norms()).all()

@@ -81,7 +81,7 @@ def test_a_released_run_and_its_snapshots_stay_classic(release, tmp_path):
         for file in (None, listing(tmp_path)):
             run = choose(store, file).run
             assert (run.recipe, run.codec_down, run.sync_interval) == ("classic", "bf16", 24)
-            assert run.weighting == "paper"
+            assert (run.weighting, run.merge) == ("paper", "rda")
     begun = begun_at(release / "snapshots", "latest")
     branch = resolve({}, {}, None, default_run_id="a", begun=begun).run.value
     assert (branch.recipe, branch.outer_optimizer) == ("classic", "nesterov")
@@ -89,7 +89,9 @@ def test_a_released_run_and_its_snapshots_stay_classic(release, tmp_path):
 
 @pytest.mark.parametrize("is_listed", [False, True])
 @pytest.mark.parametrize(
-    "leader", [CLASSIC, RunSettings(recipe="fast", weighting="paper")], ids=["classic", "0.8.0"]
+    "leader",
+    [CLASSIC, RunSettings(recipe="fast", weighting="paper", merge="rda")],
+    ids=["classic", "0.8.0"],
 )
 def test_a_new_standby_takes_the_recipe_of_its_leader(is_listed, leader, tmp_path):
     message = settings_to_proto(leader)
@@ -196,7 +198,7 @@ DENSE = {"outer_optimizer": "isoloco-dense"}
         (
             {"recipe": "classic", "codec_up": "int8"},
             {"recipe": "auto"},
-            DENSE | {"codec_down": "int4", "weighting": "tokens"},
+            DENSE | {"codec_down": "int4", "weighting": "tokens", "merge": "rescaled"},
         ),
         ({}, {"outer_optimizer": "cgad"}, {"outer_learning_rate": 0.001, "outer_momentum": 0.9}),
         ({}, {"outer_optimizer": "isoloco", "outer_learning_rate": 0.5}, {}),
