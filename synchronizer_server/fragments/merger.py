@@ -262,7 +262,7 @@ class Merger:
         momentum.flags.writeable = False
         push = yield from measured(optimizer.push(Push(vector, weight, age), momentum))
         norms = staged.norms if push.vector is vector else None
-        if norms is None and method is MergeMethod.RDA:
+        if norms is None and method is not MergeMethod.AVERAGE:
             norms = yield Sum(push.vector, units=units)
         self._pushes.setdefault(global_step, []).append((weight, age))
         self._accumulator(global_step, fragment).add(push.vector, push.weight, norms)
@@ -289,7 +289,7 @@ class Merger:
         weights = summands.weights
         self._pushes.setdefault(global_step, []).extend((weight, 0) for weight in weights)
         total = self._accumulator(global_step, fragment)
-        total.add(vector, summands.weight, summands.norms, len(weights))
+        total.add(vector, summands.weight, summands.norms, weights)
 
     def _accumulator(self, global_step: int, fragment: int) -> Accumulator:
         if global_step not in self._sums:
@@ -413,8 +413,8 @@ class Merger:
             whole = self.layout.fragments[fragment]
             is_embedding = whole.role is Role.EMBEDDING
             method = MergeMethod.AVERAGE if is_embedding else MergeMethod(self._settings.merge)
-            is_rda = method is MergeMethod.RDA
-            granularity = self._settings.granularity if is_rda else Granularity.FRAGMENT
+            is_plain = method is MergeMethod.AVERAGE
+            granularity = Granularity.FRAGMENT if is_plain else self._settings.granularity
             units = units_of(whole.pieces, Granularity(granularity))
             self._units[fragment] = units.within(*self._bounds(fragment)), method
         return self._units[fragment]

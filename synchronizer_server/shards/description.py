@@ -60,8 +60,8 @@ def read_run(description: str, settings_json: str) -> tuple[Layout, RunSettings]
 
 
 def check_norms_fit(layout: Layout, settings: RunSettings) -> None:
-    """Raises UsageError CONFIG_CONFLICT if a fragment has too many rows for RDA on shards."""
-    if settings.merge != MergeMethod.RDA or settings.granularity != Granularity.ROW:
+    """Raises UsageError CONFIG_CONFLICT if a fragment has too many rows for a merge on shards."""
+    if settings.merge == MergeMethod.AVERAGE or settings.granularity != Granularity.ROW:
         return
     for fragment in layout.fragments:
         count = len(units_of(fragment.pieces, Granularity.ROW).ends)

@@ -46,7 +46,7 @@ STORED: Final = tuple(x.name for x in settings_of(RunSettings))
 ALWAYS_KEPT: Final = (
     "num_learners", "data_mode", "data_length", "strategy", "num_fragments", "overlap",
     "outer_optimizer", "outer_learning_rate", "outer_momentum", "outer_tile", "trainer_json",
-    "weighting", "recipe",
+    "merge", "weighting", "recipe",
 )  # fmt: skip
 """The settings that the stored state depends on. Every settings file yields at least these."""
 

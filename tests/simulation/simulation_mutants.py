@@ -443,7 +443,7 @@ RELAY_MUTANTS = (
     Mutant("a_relay_ignores_the_weights", RELAYED,
            "weight=weight, squares=squares", "weight=1.0, squares=squares"),
     Mutant("a_relay_averages_under_rda", f"{SERVER}.merge.sums",
-           "if method is MergeMethod.AVERAGE:", "if True:"),
+           "if method is not MergeMethod.RDA:", "if True:"),
     Mutant("a_sum_weighs_like_one_push", MERGER,
            "total.add(vector, summands.weight,", "total.add(vector, weights[0],"),
     Mutant("a_sum_hides_pushes_from_the_optimizer", MERGER,

@@ -44,8 +44,13 @@ def assert_same_steps(weights, expected):
 
 @pytest.mark.parametrize(
     "merging",
-    [{}, {"merge": "average", "weighting": "tokens"}, {"granularity": "row"}],
-    ids=["rda", "average-by-tokens", "rows"],
+    [
+        {"merge": "rescaled"},
+        {"merge": "rda"},
+        {"merge": "average", "weighting": "tokens"},
+        {"granularity": "row"},
+    ],
+    ids=["rescaled", "rda", "average-by-tokens", "rows"],
 )
 async def test_an_exact_sum_merges_like_its_pushes(tmp_path, merging):
     run = site_settings(**EXACT, **merging)

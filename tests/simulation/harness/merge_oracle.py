@@ -21,7 +21,7 @@ _FLATTENING: Final = 2.0**-8
 
 
 def unit_sizes(fragment: Fragment, granularity: str) -> list[int]:
-    """Returns the number of elements in each unit of RDA."""
+    """Returns the number of elements in each unit of the merge."""
     if granularity == "fragment":
         return [fragment.num_elements]
     counts = [(x, x.rows if granularity == "row" else 1) for x in fragment.pieces]
@@ -29,7 +29,11 @@ def unit_sizes(fragment: Fragment, granularity: str) -> list[int]:
 
 
 def check_round(
-    merged: Floats, pushes: Sequence[Weighted], sums: Sequence[SiteSum], rda_sizes: Sequence[int]
+    merged: Floats,
+    pushes: Sequence[Weighted],
+    sums: Sequence[SiteSum],
+    method: str,
+    sizes: Sequence[int],
 ) -> None:
     """Checks that a round's merge is that of its pushes, but for one rounding of each sum.
 
@@ -37,14 +41,15 @@ def check_round(
         merged: the undamped merge of the sums and the other pushes, fp32 [n].
         pushes: all pushes of the round, also those in sums.
         sums: its sites' sums, if any.
-        rda_sizes: the `unit_sizes`; empty for the weighted average.
+        method: how the round merges.
+        sizes: the `unit_sizes`.
     """
     weight = math.fsum(x.weight for x in pushes)
     if weight == 0:
         assert not merged.any(), "a round without weight has a gradient"
         return
-    is_rda = bool(rda_sizes)
-    sizes = rda_sizes or [len(merged)]
+    is_rda = method == "rda"
+    sizes = [len(merged)] if method == "average" else sizes
     starts = np.cumsum([0, *sizes[:-1]]).tolist()
 
     def norms(vector: Floats | Doubles) -> Doubles:
@@ -80,6 +85,11 @@ def check_round(
         extent = norms(mean)
         error = (merged - _over(mean, extent) * length) * extent
         most = 2 * length * (norms(moved) + _ARITHMETIC)
+    elif method == "rescaled":
+        # The rescaling stretches no distance by more than its largest gain.
+        most_gain = weight / math.hypot(*(x.weight for x in pushes))
+        error = merged - mean * _over(length, norms(mean)).clip(1, most_gain)
+        most *= most_gain
     assert (norms(error) <= most).all(), "a round is not the merge of its pushes"
 
 

@@ -443,7 +443,8 @@ class Oracle:
                 if site not in sums:
                     sums.append(site)
                     pushes += site.pushes
-                    total.add(site.vector, site.weight, site.norms(units), len(site.pushes))
+                    parts = [x.weight for x in site.pushes]
+                    total.add(site.vector, site.weight, site.norms(units), parts)
                 continue
             vector = push.vector
             if outer.heloco:
@@ -453,8 +454,8 @@ class Oracle:
             total.add(vector, gate * push.weight)
             pushes.append(Weighted(vector, gate * push.weight))
         merged = total.result(damping)
-        sizes = unit_sizes(spec, settings.granularity) if method is MergeMethod.RDA else []
-        check_round(merged.dense() / np.float32(damping), pushes, sums, sizes)
+        sizes = unit_sizes(spec, settings.granularity)
+        check_round(merged.dense() / np.float32(damping), pushes, sums, method, sizes)
         return merged
 
     def _flattened(self, global_step: int, merged: Sum) -> Sum:

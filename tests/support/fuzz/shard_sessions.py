@@ -100,7 +100,8 @@ class Script:
             recipe=usual.recipe,
             num_fragments=3, strategy="balanced", overlap=1, push_floor_s=0.05, push_timeout_s=0.05,
             codec_up=rng.choice(("fp32", "bf16", "int4")),
-            granularity=rng.choice(("tensor", "row")), merge=rng.choice(("rda", "rda", "average")),
+            granularity=rng.choice(("tensor", "row")),
+            merge=rng.choice(("rescaled", "rda", "average")),
             outer_optimizer=rng.choice((usual.outer_optimizer, "heloco")),
         )  # fmt: skip
         self._layout = layout_in(self._settings, _TENSORS)
