@@ -53,6 +53,7 @@ from synchronizer_server.membership import (
     RedisLease,
     RedisMembership,
 )
+from synchronizer_server.membership.redis_address import require_secure_redis
 from synchronizer_server.merge.flattening import threads_for
 from synchronizer_server.node.assembly import Resources
 from synchronizer_server.node.election_setup import Election, new_election
@@ -219,6 +220,8 @@ class Server:
             security.channel_credentials()
         for address in settings.shards:
             check_target(address, security)
+        if settings.redis:
+            require_secure_redis(settings.redis, insecure=settings.insecure)
         if settings.http_address is not None:
             require_secure(
                 settings.http_address, insecure=self._is_page_open, instead=INSECURE_HTTP_HINT

@@ -135,7 +135,7 @@ class ServerSettings(SecuritySettings):
     )
     http_insecure: bool = setting(
         False,
-        "allow the plain HTTP status page beyond loopback while gRPC still requires TLS",
+        "let other machines and accounts read the plain HTTP status page, but not call gRPC",
         Group.SECURITY,
     )
     known_tokens: Path | None = setting(
@@ -185,7 +185,7 @@ class ServerSettings(SecuritySettings):
     denied_file: Path | None = setting(
         None,
         "file of peers to refuse even with valid credentials, one role/name per line; reloaded "
-        "when it changes",
+        "when it changes [default: denied, beside tls_cert]",
         Group.SECURITY,
     )
     threads: int = setting(

@@ -22,7 +22,7 @@ SURFACE = {
         --replication --device --recover --data-mode --tape --error-feedback --tracker
         --error-feedback-decay --checkpoints --checkpoint-every-s --snapshots --snapshot-every
         --sites --skip-data --branch-from --branch-schedule --step-timeout-s --stop-timeout-s
-        --evaluate-every --port --name --run-dir --resume --snapshot --log-format
+        --evaluate-every --port --name --run-dir --resume --snapshot --log-format --insecure
         --inner-optimizer --gpus-per-learner --shards --integration --fail-if-ended-early
         --overlap --strategy --grace-gamma --grace-min --startup-wait-s --smoothing --granularity
         --outer-learning-rate --outer-momentum --outer-tile --retained-updates --data-length

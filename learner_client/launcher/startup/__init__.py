@@ -1,1 +1,1 @@
-"""The folder that a launcher puts on ``PYTHONPATH`` for its option ``integration``."""
+"""The folder that a launcher puts on the ``PYTHONPATH`` of a user's command."""

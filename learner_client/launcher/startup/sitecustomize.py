@@ -1,4 +1,4 @@
-"""Attaches the fleet to a trainer's library once the script imports it.
+"""Attaches the fleet to a trainer's library, and keeps a local island's stores on loopback.
 
 Python runs this file at the start of every process of a learner, so it reaches the ranks behind
 torchrun or a shell. Some of those processes never train, so it imports only the standard library.
@@ -6,13 +6,19 @@ torchrun or a shell. Some of those processes never train, so it imports only the
 
 from __future__ import annotations
 
+import contextlib
 import importlib
 import importlib.machinery
 import importlib.util
 import os
+import socket
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 from types import ModuleType
+
+LOOPBACK_VARIABLE = "_DILOCO_LOOPBACK"
+"""Is set if all ranks are on this machine."""
 
 _HUGGING_FACE = {
     "transformers.training_args": "attach_training_arguments",
@@ -35,7 +41,7 @@ _HOOKS = {
 class _AfterImport:
     """A finder that lets the other finders load a module, and then calls its hook."""
 
-    def __init__(self, hooks: dict[str, str]) -> None:
+    def __init__(self, hooks: dict[str, Callable[[ModuleType], None]]) -> None:
         self._hooks = hooks
 
     def find_spec(
@@ -52,11 +58,55 @@ class _AfterImport:
         def execute_and_attach(module: ModuleType) -> None:
             execute(module)
             if module.__name__ == name:  # The modules of a zip file share one loader.
-                attaching = importlib.import_module("learner_client.integrations.attaching")
-                getattr(attaching, self._hooks[name])(module)
+                self._hooks[name](module)
 
         spec.loader.exec_module = execute_and_attach  # type: ignore[method-assign]
         return spec
+
+
+def _attach(function: str, module: ModuleType) -> None:
+    getattr(importlib.import_module("learner_client.integrations.attaching"), function)(module)
+
+
+def keep_stores_on_loopback(distributed: ModuleType) -> None:
+    """Makes each ``TCPStore`` that is named by a loopback address listen only there.
+
+    torch ignores the name and listens on all interfaces, unless it is given a socket. No launcher
+    has an option for that.
+    """
+    if not distributed.is_available():
+        return
+    create = distributed.TCPStore.__init__
+
+    def create_on_loopback(
+        store: object,
+        host_name: str,
+        port: int,
+        world_size: int | None = None,
+        is_master: bool = False,
+        *more: object,
+        **options: object,
+    ) -> None:
+        if is_master and options.get("master_listen_fd") is None:
+            # If the port is taken, torch shares this process's server there, or reports the error.
+            with contextlib.suppress(OSError):
+                if (host := socket.gethostbyname(host_name)).startswith("127."):
+                    server = socket.create_server((host, int(port)))
+                    port = server.getsockname()[1]
+                    options["master_listen_fd"] = server.detach()
+        create(store, host_name, port, world_size, is_master, *more, **options)
+
+    distributed.TCPStore.__init__ = create_on_loopback
+
+
+def _install_hooks() -> None:
+    functions = _HOOKS.get(os.environ.get("DILOCO_INTEGRATION", ""), {})
+    hooks: dict[str, Callable[[ModuleType], None]] = {
+        name: partial(_attach, function) for name, function in functions.items()
+    }
+    if LOOPBACK_VARIABLE in os.environ:
+        hooks["torch.distributed"] = keep_stores_on_loopback
+    sys.meta_path.insert(0, _AfterImport(hooks))
 
 
 def _run_hidden_sitecustomize() -> None:
@@ -70,5 +120,5 @@ def _run_hidden_sitecustomize() -> None:
 
 
 if __name__ == "sitecustomize":
-    sys.meta_path.insert(0, _AfterImport(_HOOKS.get(os.environ.get("DILOCO_INTEGRATION", ""), {})))
+    _install_hooks()
     _run_hidden_sitecustomize()
