@@ -27,7 +27,7 @@ class SecuritySettings:
         "file with this process's bearer token, used instead of a certificate; requires tls_ca",
         Group.SECURITY,
     )
-    insecure: bool = setting(False, "allow plaintext beyond loopback", Group.SECURITY)
+    insecure: bool = setting(False, "admit anybody, in plaintext", Group.SECURITY)
 
     def security(self) -> Security:
         """Reads the files.

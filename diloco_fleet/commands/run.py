@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import random
+import shlex
 import signal
 import sys
 from collections.abc import Callable, Iterator
@@ -21,7 +22,7 @@ from decoupled_diloco.config.flags import INTEGER
 from decoupled_diloco.config.help import GroupedCommand, GroupedOption
 from decoupled_diloco.config.loading import CommandT, click_options
 from decoupled_diloco.errors import EXIT_OK, DilocoError, Reason, UsageError
-from decoupled_diloco.files import storage_errors
+from decoupled_diloco.files import make_private_folder, storage_errors
 from decoupled_diloco.recipe_choice import describe_defaults
 from decoupled_diloco.recipes import recipe_of_branch
 from decoupled_diloco.security.credentials import PLAINTEXT
@@ -87,6 +88,7 @@ from diloco_fleet.run_files import (
 from diloco_fleet.view.director import Director, describe_layout
 from diloco_fleet.view.live import pages_line
 from diloco_fleet.view.screen import Screen, open_screen
+from synchronizer_server.membership.redis_address import require_secure_redis
 
 _MAIN_OPTIONS = (
     *("num_learners", "total_global_steps", "total_tokens", "epochs", "run_id", "resume", "config"),
@@ -177,6 +179,13 @@ class _RunCommand(GroupedCommand, TakesCommand, TakesFiles):
     show_default=True,
     help="log format of all processes",
 )
+@click.option(
+    "--insecure",
+    is_flag=True,
+    cls=GroupedOption,
+    group=Group.SECURITY,
+    help="admit every account of this machine, and allow plaintext to a Redis elsewhere",
+)
 @lossy_output()
 def command(
     *,
@@ -187,6 +196,7 @@ def command(
     parent: str | None,
     skip_data: str | None,
     log_format: str,
+    insecure: bool,
     **flags: object,
 ) -> int:
     """Train a model with a whole fleet on this machine.
@@ -223,10 +233,12 @@ def command(
         if resume and snapshot is None and has_ended(files, given):
             return _nothing_to_resume(files, given)
         check_machine(given, os.environ)
+        if redis := given.fleet.value.redis:
+            require_secure_redis(redis, insecure=insecure)
         resolved = with_corpus(files, given)
         if resume:
             check_stores(files, resolved)
-        plan = make_plan(resolved, files, os.environ, log_format=log_format)
+        plan = make_plan(resolved, files, os.environ, log_format=log_format, insecure=insecure)
         if snapshot is not None:  # First, so that a refused restore leaves the settings alone.
             _restore(files, resolved, snapshot, skip_data, source)
         write_run(files, resolved)
@@ -258,7 +270,7 @@ def _restore(
     run_id = resolved.run.value.run_id
     with storage_errors(files.root, "writing"):
         for index in range(2 if fleet.standby else 1):
-            files.store_of(index).mkdir(exist_ok=True)
+            make_private_folder(files.store_of(index))
     if parent is not None:
         source = snapshots_in(parent)
         click.echo(branch_from(files, resolved, source, snapshot, skip_data=skip_data))
@@ -506,7 +518,7 @@ def finish(files: RunFiles, screen: Screen, outcome: str) -> None:
     except KeyboardInterrupt:
         screen.show(
             f"{_describe_unfinished(files)}: interrupted; the run is {outcome} anyway, and "
-            f"`diloco report {files.root}` writes the report"
+            f"`diloco report {shlex.quote(str(files.root))}` writes the report"
         )
         return
     for line in summary_lines(report):
@@ -514,7 +526,7 @@ def finish(files: RunFiles, screen: Screen, outcome: str) -> None:
     results = "report and plot" if report.export_command else "report, plot and model"
     screen.show(f"{results}: {files.root}")
     if outcome == "drained":
-        screen.show(f"to continue: diloco run --resume --run-dir {files.root}")
+        screen.show(f"to continue: diloco run --resume --run-dir {shlex.quote(str(files.root))}")
 
 
 def _describe_unfinished(files: RunFiles) -> str:

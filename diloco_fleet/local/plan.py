@@ -27,12 +27,12 @@ from diloco_fleet.local.process import ProcessSpec
 from diloco_fleet.local.settings import FleetSettings, Resolved
 from diloco_fleet.local.standby import RedisPlan, plan_redis
 from diloco_fleet.local.user_command import (
-    TORCHRUN_VARIABLES,
     check_command,
     command_of_learner,
     gpu_variables,
     inherited_variables,
     num_ranks,
+    rank_variables,
 )
 from diloco_fleet.run_files import EVALUATOR, SYNCHRONIZER, RunFiles, relay_name, shard_name
 from learner_client.config.command_line import split_command
@@ -229,7 +229,7 @@ class _Planner:
             values["site"] = _site_name(index * fleet.sites // self.resolved.run.value.num_learners)
         return setting_variables(values)
 
-    def trainers(self, address: str) -> tuple[ProcessSpec, ...]:
+    def _trainers(self, address: str) -> tuple[ProcessSpec, ...]:
         """The learners as processes of the shipped trainer."""
         fleet = self.resolved.fleet.value
         specs = []
@@ -268,17 +268,19 @@ class _Planner:
             **setting_variables({"address": address, "every": fleet.evaluate_every}),
             TRAINED_VARIABLE: str(self.files.trained.absolute()),
             **({"CUDA_VISIBLE_DEVICES": ""} if fleet.device == "cpu" else {}),
-            **TORCHRUN_VARIABLES,
+            **rank_variables(environ),
             "PWD": str(fleet.directory),
         }
         spec = self.process(EVALUATOR, command, **variables)
         return dataclasses.replace(spec, directory=fleet.directory, has_descendants=True)
 
-    def commands(
+    def learners(
         self, address: str, environ: Mapping[str, str], ports: Sequence[int]
     ) -> tuple[ProcessSpec, ...]:
-        """The learners as copies of the user's command, each with a free port for its ranks."""
+        """The shipped trainers, or copies of the user's command with a free port each."""
         fleet = self.resolved.fleet.value
+        if not fleet.command:
+            return self._trainers(address)
         specs = []
         for index, gpus in enumerate(gpu_variables(fleet, len(ports), environ)):
             name = _learner_name(index)
@@ -294,7 +296,7 @@ class _Planner:
                     stop_timeout_s=fleet.time_to_save_s,
                 ),
                 **gpus,
-                **TORCHRUN_VARIABLES,
+                **rank_variables(environ),
                 "MASTER_PORT": str(ports[index]),
                 "PWD": str(fleet.directory),
             }
@@ -340,7 +342,12 @@ def _devices(resolved: Resolved) -> list[str]:
 
 
 def make_plan(
-    resolved: Resolved, files: RunFiles, environ: Mapping[str, str], *, log_format: str = "text"
+    resolved: Resolved,
+    files: RunFiles,
+    environ: Mapping[str, str],
+    *,
+    log_format: str = "text",
+    insecure: bool = False,
 ) -> Plan:
     """Plans all processes of the fleet.
 
@@ -356,7 +363,7 @@ def make_plan(
     planner = _Planner(
         resolved=resolved,
         files=files,
-        environment=child_environment(environ, num_learners=num_processes),
+        environment=child_environment(environ, num_learners=num_processes, insecure=insecure),
         faults=environ.get(FAULTS, ""),
         log_format=log_format,
     )
@@ -380,20 +387,14 @@ def make_plan(
     synchronizers = [planner.synchronizer(i, addresses, pages[i], shards[i], url) for i in replicas]
     address = ",".join(addresses)
     relays = planner.relays(address, take(fleet.sites))
-    if resolved.command:
-        evaluator = None
-        learners = planner.commands(address, environ, list(unused))
-    else:
-        evaluator = planner.evaluator(address)
-        learners = planner.trainers(address)
     return Plan(
         files=files,
         run_id=run.run_id,
         addresses=addresses,
         synchronizers=tuple(synchronizers),
-        evaluator=evaluator,
+        evaluator=None if resolved.command else planner.evaluator(address),
         evaluate_command=planner.evaluate_command(address, environ),
-        learners=learners,
+        learners=planner.learners(address, environ, list(unused)),
         shards={synchronizers[i].name: planner.shards(i, shards[i]) for i in replicas},
         relays=relays,
         redis=redis,
@@ -435,7 +436,9 @@ def run_flags(run: RunSettings, without: Collection[str] = ()) -> list[str]:
     return flags
 
 
-def child_environment(environ: Mapping[str, str], *, num_learners: int) -> dict[str, str]:
+def child_environment(
+    environ: Mapping[str, str], *, num_learners: int, insecure: bool = False
+) -> dict[str, str]:
     """Returns the environment of the fleet's processes.
 
     ``DILOCO_`` variables are removed, because the settings are already resolved. The cores are
@@ -444,9 +447,12 @@ def child_environment(environ: Mapping[str, str], *, num_learners: int) -> dict[
     Args:
         environ: this process's environment.
         num_learners: processes that train; each rank of a torchrun job counts.
+        insecure: whether their ports admit other accounts.
     """
     threads = max(1, (os.cpu_count() or 1) // (num_learners + 1))
     kept = {key: value for key, value in environ.items() if not key.startswith(ENV_PREFIX)}
+    if insecure:
+        kept |= setting_variables({"insecure": True})
     return {"OMP_NUM_THREADS": str(threads), "PYTHONUNBUFFERED": "1", **kept}
 
 

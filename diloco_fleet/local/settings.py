@@ -152,7 +152,7 @@ class FleetSettings(LauncherSettings):
     )
     redis: str | None = setting(
         None,
-        "redis://HOST:PORT for membership and the leader lease; unset keeps them in memory, or "
+        "rediss://HOST:PORT for membership and the leader lease; unset keeps them in memory, or "
         "starts a Redis if there is a standby",
         Group.STANDBYS,
         secret=True,

@@ -6,6 +6,7 @@ import os
 import re
 import shlex
 import shutil
+import sys
 from collections.abc import Mapping, Sequence
 from itertools import takewhile
 from pathlib import Path
@@ -18,6 +19,7 @@ from decoupled_diloco.rpc.channel import parse_address
 from diloco_fleet.local.settings import FleetSettings, foreign_variables
 from diloco_fleet.run_files import RunFiles
 from learner_client.config.command_line import split_command
+from learner_client.launcher.startup import sitecustomize
 
 _VISIBLE_GPUS: Final = "CUDA_VISIBLE_DEVICES"
 _GPU: Final = re.compile(r"\d+|(GPU|MIG)-.+")
@@ -45,11 +47,22 @@ _NOT_INHERITED: Final = frozenset(
 
 _OF_LEARNERS: Final = frozenset(ENV_PREFIX + name.upper() for name in NAMES["learner"])
 
-TORCHRUN_VARIABLES: Final[Mapping[str, str]] = {
-    "PET_STANDALONE": "1",
-    "PET_LOCAL_ADDR": "127.0.0.1",
-}
-"""Give every torchrun job a rendezvous of its own on a free port, regardless of its flags."""
+
+def rank_variables(environ: Mapping[str, str]) -> dict[str, str]:
+    """Returns the variables that keep a command's ranks on loopback, regardless of its flags.
+
+    Every torchrun job also gets a rendezvous of its own, on a free port.
+    """
+    loopback = "lo" if sys.platform == "linux" else "lo0"
+    folders = (str(Path(sitecustomize.__file__).parent), environ.get("PYTHONPATH"))
+    return {
+        "PET_STANDALONE": "1",
+        "PET_LOCAL_ADDR": "127.0.0.1",
+        "GLOO_SOCKET_IFNAME": loopback,
+        "NCCL_SOCKET_IFNAME": loopback,
+        sitecustomize.LOOPBACK_VARIABLE: "1",
+        "PYTHONPATH": os.pathsep.join(filter(None, folders)),
+    }
 
 
 def check_command(fleet: FleetSettings, environ: Mapping[str, str]) -> None:

@@ -8,7 +8,7 @@ from typing import Final
 from urllib.parse import unquote, urlsplit
 
 from decoupled_diloco.errors import Reason, UsageError
-from decoupled_diloco.rpc.channel import Address, parse_address
+from decoupled_diloco.rpc.channel import Address, is_loopback, parse_address
 
 _REDIS_PORT: Final = 6379
 _SENTINEL_PORT: Final = 26379
@@ -81,6 +81,22 @@ def parse_redis_address(text: str) -> RedisAddress:
         username=unquote(username) or None,
         password=unquote(password) if colon else None,
     )
+
+
+def require_secure_redis(text: str, *, insecure: bool) -> None:
+    """Refuses plaintext to a Redis on another machine unless ``insecure`` is set.
+
+    Raises:
+        UsageError: ``CONFIG_CONFLICT``, or as `parse_redis_address`.
+    """
+    address = parse_redis_address(text)
+    if not (insecure or address.is_tls or all(map(is_loopback, address.nodes))):
+        raise UsageError(
+            Reason.CONFIG_CONFLICT,
+            f"Redis at {address} would be reached in plaintext, so anyone on the network could "
+            "read its password and choose the leader; enable TLS in Redis and write rediss in "
+            "place of redis, or run without any TLS and pass --insecure",
+        )
 
 
 def _node(text: str, default_port: int) -> Address:

@@ -20,7 +20,7 @@ from typing import Final
 from redis import exceptions as redis_errors
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
-from decoupled_diloco.rpc.channel import Address, is_loopback, parse_address
+from decoupled_diloco.rpc.channel import Address, parse_address
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.membership.lease_base import NotReplicatedError
 from synchronizer_server.membership.redis_address import RedisAddress, parse_redis_address
@@ -208,12 +208,6 @@ class RedisClient:
         self._min_replicas = 1 if min_replicas is None and parsed.service else min_replicas
         # Enough for a stale connection, every configured node, and a redirection.
         self._num_attempts = len(parsed.nodes) + 2
-        if not parsed.is_tls and not all(map(is_loopback, parsed.nodes)):
-            logger.warning(
-                "Redis at %s is reached in plaintext: an attacker on the network can read its "
-                "password and choose the leader; write its address with rediss in place of redis",
-                self.where,
-            )
         self._connections = Connections(watch_credentials(parsed, files), parsed.database)
         self._primary = PrimaryLocator(parsed, self._connections, timeout_s / 2)
 

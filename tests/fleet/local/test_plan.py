@@ -156,7 +156,7 @@ def test_written_settings_load_again(tmp_path: Path) -> None:
     """config.toml of a run is enough to resume it."""
     text = tmp_path / "text.txt"
     text.write_text("It was a bright cold day in April. " * 400)
-    resolved = settled(data=(str(text),), slow_learner=("1:0.5",), redis="redis://:pw@h:1")
+    resolved = settled(data=(str(text),), slow_learner=("1:0.5",), redis="rediss://:pw@h:1")
     with new_run(tmp_path / "run") as files:
         written = with_corpus(files, resolved)
         write_run(files, written)

@@ -82,10 +82,10 @@ def test_without_a_redis_and_a_redis_server_the_remedy_is_named(tmp_path: Path) 
 
 
 def test_a_redis_that_is_given_is_used_and_none_is_started(tmp_path: Path) -> None:
-    plan, files = planned(tmp_path, {"PATH": ""}, redis="redis://:pw@elsewhere:1")
+    plan, files = planned(tmp_path, {"PATH": ""}, redis="rediss://:pw@elsewhere:1")
     assert plan.redis is not None
     assert plan.redis.process is None
-    assert {entry.redis for entry in servers(plan)} == {"redis://:pw@elsewhere:1"}
+    assert {entry.redis for entry in servers(plan)} == {"rediss://:pw@elsewhere:1"}
     write_standby(files, plan.redis)
     assert not files.redis.exists()
 

@@ -60,6 +60,17 @@ def test_the_integration_reaches_every_copy_and_survives_a_resume(plans, monkeyp
     assert plans[0].synchronizers[0].environment["PYTHONPATH"] == "src"
 
 
+def test_only_insecure_opens_the_fleet_and_allows_plaintext_to_redis(plans):
+    flags = ("--standby", "--redis", "redis://elsewhere:1", "--", PYTHON, "train.py")
+    result = diloco("run", *flags)
+    assert (result.exit_code, "--insecure" in result.output) == (64, True)
+    run("--name", "a", "--insecure", *flags)
+    run("--name", "b", "--", PYTHON, "train.py")
+    for plan, is_open in zip(plans, (True, False), strict=True):
+        for spec in (*plan.synchronizers, *plan.learners):
+            assert ("DILOCO_INSECURE" in spec.environment) is is_open
+
+
 def test_every_copy_gets_the_command_unparsed_and_its_own_variables(plans, tmp_path, monkeypatch):
     monkeypatch.setenv("DILOCO_ADDRESS", "127.0.0.1:1")
     monkeypatch.setenv("DILOCO_TLS_CA", "ca.pem")

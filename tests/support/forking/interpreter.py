@@ -23,6 +23,7 @@ from typing import NoReturn
 from tests.support.forking.programs import (
     COMMANDS,
     GRPC_DEFAULTS,
+    STARTUP,
     WRAPPERS,
     is_forkable,
     parse,
@@ -55,6 +56,10 @@ def prepare(command: Sequence[str]) -> None:
     multiprocessing.process.ORIGINAL_DIR = os.getcwd()
     sys.modules["numpy.random"].seed()
     sys.modules["torch"].default_generator.seed()
+    if str(STARTUP) in python_path(os.environ):
+        startup = runpy.run_path(str(STARTUP / "sitecustomize.py"))
+        if startup["LOOPBACK_VARIABLE"] in os.environ:
+            startup["keep_stores_on_loopback"](sys.modules["torch.distributed"])
     is_wrapper = program.name in WRAPPERS
     os.execvp = functools.partial(_execvp, server_key(os.environ)) if is_wrapper else _real_execvp
 

@@ -31,6 +31,8 @@ _READ_AT_STARTUP = (
 )
 GRPC_DEFAULTS = {"GRPC_VERBOSITY": "ERROR", "GRPC_ENABLE_FORK_SUPPORT": "0"}
 """The variables that the import of `decoupled_diloco` sets."""
+STARTUP = ROOT / "learner_client/launcher/startup"
+"""A fork applies this folder's ``sitecustomize`` late, which is enough without an integration."""
 APPLIED_AFTER_FORK = ("PYTHONPATH", "PYTHONSAFEPATH", "PYTHONUNBUFFERED")
 
 
@@ -131,8 +133,10 @@ def _is_this_python(word: str, environment: Mapping[str, str]) -> bool:
 
 def _starts_plainly(environment: Mapping[str, str]) -> bool:
     """Whether the process would start without thread pools and hooks, which a fork would lack."""
+    foreign = (x for x in python_path(environment) if Path(x) != STARTUP)
     return (
         environment.get("OMP_NUM_THREADS") == "1"
         and not any(name.startswith("COVERAGE_PROCESS_") for name in environment)
-        and not any(Path(x, "sitecustomize.py").exists() for x in python_path(environment))
+        and not environment.get("DILOCO_INTEGRATION")
+        and not any(Path(x, "sitecustomize.py").exists() for x in foreign)
     )

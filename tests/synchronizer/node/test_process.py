@@ -150,6 +150,13 @@ def test_the_status_page_agrees_with_the_status_rpc(start: Callable[..., Served]
     assert process.wait() == 143, "who looks is no reason to stay"
 
 
+def test_plaintext_to_another_machines_redis_is_refused(start: Callable[..., Served]) -> None:
+    process = start("--redis", "redis://:s3cret@redis.invalid")
+    assert process.wait() == 64
+    assert "--insecure" in process.output()
+    assert "s3cret" not in process.output()
+
+
 def test_a_standby_names_an_unreachable_redis_without_its_password(
     start: Callable[..., Served], tmp_path: Path
 ) -> None:

@@ -24,6 +24,7 @@ from decoupled_diloco.security.identity import Role
 from diloco_fleet.admin.operator_client import OperatorClient
 from diloco_fleet.admin.status import StatusClient
 from synchronizer_server.election.peers import PeerClient
+from synchronizer_server.membership.redis_address import require_secure_redis
 from synchronizer_server.membership.redis_client import RedisClient, RedisFiles
 from synchronizer_server.replication.follower import Follower
 from synchronizer_server.settings import ServerSettings
@@ -268,7 +269,7 @@ def test_encrypted_redis_key_is_refused_without_a_prompt(
 
 
 @pytest.mark.parametrize(
-    ("url", "is_logged"),
+    ("url", "is_refused"),
     [
         ("redis://user:secret@redis.example.org:6379", True),
         ("10.0.0.7:6379", True),
@@ -278,9 +279,9 @@ def test_encrypted_redis_key_is_refused_without_a_prompt(
         ("redis://[::1]", False),
     ],
 )
-def test_plaintext_redis_beyond_loopback_is_logged(
-    url: str, is_logged: bool, caplog: pytest.LogCaptureFixture
-) -> None:
-    RedisClient(url, "run")
-    assert ("plaintext" in caplog.text) == is_logged
-    assert "secret" not in caplog.text
+def test_plaintext_redis_beyond_loopback_requires_insecure(url: str, is_refused: bool) -> None:
+    require_secure_redis(url, insecure=is_refused)
+    if is_refused:
+        with pytest.raises(UsageError, match=r"rediss.*--insecure") as caught:
+            require_secure_redis(url, insecure=False)
+        assert "secret" not in caught.value.message
