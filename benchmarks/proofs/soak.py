@@ -55,6 +55,7 @@ _SAMPLE_S: Final = 5.0
 _MAX_GAP_SHARE: Final = 0.1
 """The largest part of a run that may lack an evaluation."""
 _MAX_SHARE_ERROR: Final = 0.01
+_LEAST_MERGED: Final = 0.99
 _RUN: Final = RunSettings.from_recipe(FAST)
 _SYNC_SAMPLES: Final = round(2.5 * _RUN.sync_interval * train.BATCH)
 """The samples of one sync, from two learners at full speed and one at half."""
@@ -210,6 +211,21 @@ def judge_data(fleet: Fleet, num_faults: int) -> dict[str, bool]:
     }
 
 
+def judge_work(fleet: Fleet) -> dict[str, bool]:
+    """Returns the claims about each learner's steps. A restart may lose those of two syncs."""
+    restarts = {x.name: x.restarts for x in read_fleet(fleet.files.fleet).processes}
+    claims = {}
+    for name, work in fleet.report().work_by_learner.items():
+        lost_tokens = restarts[name] * 2 * _RUN.sync_interval * train.BATCH
+        least = max(_LEAST_MERGED - lost_tokens / work.tokens, 0.0)
+        claim = (
+            f"{fleet.name}: {work.merged:.2%} of the steps of {name} reached the model, where "
+            f"{least:.2%} are required after {restarts[name]} restarts"
+        )
+        claims[claim] = work.merged >= least
+    return claims or {f"{fleet.name}: the run has an account of work": False}
+
+
 def judge_warnings(fleet: Fleet) -> dict[str, bool]:
     """Prints the leaders' warnings. Returns the claim that none accuses a learner."""
     warnings = fleet.report().warnings
@@ -263,6 +279,7 @@ def main(
         num_faults = len(json.loads((out / "chaos.json").read_text())["strikes"])
         claims |= judge_data(disturbed, num_faults) | judge_warnings(disturbed)
         claims |= judge_data(calm, 0) | judge_warnings(calm)
+        claims |= judge_work(disturbed) | judge_work(calm)
     for claim, holds in claims.items():
         print("holds: " if holds else "FAILS: ", claim)
     sys.exit(not all(claims.values()))

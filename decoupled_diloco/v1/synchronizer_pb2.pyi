@@ -700,6 +700,7 @@ class JoinResponse(_message.Message):
     MAX_PARTS_FIELD_NUMBER: _builtins.int
     KNOWS_SOURCES_FIELD_NUMBER: _builtins.int
     SOURCES_FIELD_NUMBER: _builtins.int
+    NUM_ROUNDS_OF_TERM_FIELD_NUMBER: _builtins.int
     layout_fingerprint: _builtins.str
     """Fingerprint of the run's layout."""
     seed: _builtins.bool
@@ -720,6 +721,8 @@ class JoinResponse(_message.Message):
     """For the seed; see Pull."""
     knows_sources: _builtins.bool
     """Read only by release 0.8.0."""
+    num_rounds_of_term: _builtins.int
+    """The rounds that this leader has committed. No push to an earlier leader is in one of them."""
     @_builtins.property
     def claim(self) -> _types_pb2.LeadershipClaim:
         """Claim of leadership of the synchronizer that answers; its term is the current term."""
@@ -787,10 +790,11 @@ class JoinResponse(_message.Message):
         max_parts: _builtins.int = ...,
         knows_sources: _builtins.bool = ...,
         sources: _abc.Iterable[Global___DataSource] | None = ...,
+        num_rounds_of_term: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim", "clock", b"clock", "incarnation", b"incarnation", "loaders", b"loaders", "origin", b"origin", "settings", b"settings"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_warnings", b"accepts_warnings", "addresses", b"addresses", "claim", b"claim", "clock", b"clock", "incarnation", b"incarnation", "knows_sources", b"knows_sources", "layout_fingerprint", b"layout_fingerprint", "loaders", b"loaders", "local_step", b"local_step", "max_parts", b"max_parts", "origin", b"origin", "packed", b"packed", "protocol_version", b"protocol_version", "seed", b"seed", "settings", b"settings", "shard", b"shard", "shard_addresses", b"shard_addresses", "shared_frozen", b"shared_frozen", "sources", b"sources", "wants_trace", b"wants_trace"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_warnings", b"accepts_warnings", "addresses", b"addresses", "claim", b"claim", "clock", b"clock", "incarnation", b"incarnation", "knows_sources", b"knows_sources", "layout_fingerprint", b"layout_fingerprint", "loaders", b"loaders", "local_step", b"local_step", "max_parts", b"max_parts", "num_rounds_of_term", b"num_rounds_of_term", "origin", b"origin", "packed", b"packed", "protocol_version", b"protocol_version", "seed", b"seed", "settings", b"settings", "shard", b"shard", "shard_addresses", b"shard_addresses", "shared_frozen", b"shared_frozen", "sources", b"sources", "wants_trace", b"wants_trace"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1353,7 +1357,7 @@ class Pull(_message.Message):
     group: _builtins.int
     """Always 0, because one group of synchronizers owns all fragments."""
     global_step: _builtins.int
-    """Global step of the round."""
+    """Global step of the round. If the learner's link is slow, that round is a sync or more ahead."""
     fragment: _builtins.int
     """The fragment."""
     codec: _builtins.str

@@ -17,7 +17,13 @@ from diloco_fleet.planning.kernel import MESSAGE, STEP, TIMER, Kernel, Pipe
 from diloco_fleet.planning.model import INNER_STATE_BITS, PARAMETER_BITS, FleetModel
 from diloco_fleet.planning.outages import episodes
 from diloco_fleet.planning.timeline import Interval, Timeline, source
-from learner_client.core.learner_core import AnswerPush, LearnerCore, PullRequest, Stamp
+from learner_client.core.learner_core import (
+    AnswerPush,
+    LearnerCore,
+    PendingUpdates,
+    PullRequest,
+    Stamp,
+)
 from learner_client.core.retention import Retention
 from learner_client.core.retry import RECOVERY_ATTEMPTS
 from synchronizer_server.core import effects as ef
@@ -237,11 +243,11 @@ class SimulatedLearner:
 
     # Without slots, attribute access is slower on objects with 30 or more attributes.
     __slots__ = (
-        "_bulk_down", "_bulk_up", "_connection", "_copied", "_down", "_ends", "_ends_at", "_hub",
-        "_is_beating", "_is_connected", "_is_training", "_kernel", "_push_s", "_pushes",
-        "_reports_at", "_retained", "_samples", "_silence_s", "_staleness", "_to_leader", "_up",
-        "_update_s", "_updates", "contributions", "core", "incarnation", "index", "learner_id",
-        "num_steps", "recovery", "schedules", "training",
+        "_arrived", "_bulk_down", "_bulk_up", "_connection", "_copied", "_down", "_ends",
+        "_ends_at", "_hub", "_is_beating", "_is_connected", "_is_training", "_kernel", "_pulls",
+        "_push_s", "_pushes", "_reports_at", "_retained", "_samples", "_silence_s", "_staleness",
+        "_to_leader", "_up", "_update_s", "_updates", "contributions", "core", "incarnation",
+        "index", "learner_id", "num_steps", "recovery", "schedules", "training",
     )  # fmt: skip
 
     def __init__(self, hub: Hub, index: int, timeline: Timeline) -> None:
@@ -269,6 +275,8 @@ class SimulatedLearner:
         self._updates: deque[tuple[float, int, Version]] = deque()
         self._copied: tuple[int, ...] = ()
         self._pushes: dict[int, Stamp] = {}
+        self._pulls: dict[int, PullRequest] = {}
+        self._arrived: PendingUpdates[tuple[int, Version]] = PendingUpdates()
         self._retained: Retention[Stamp] = Retention()
         self._staleness: dict[int, int] = {}
         self._connection = 0
@@ -293,6 +301,7 @@ class SimulatedLearner:
         incarnation = self.incarnation
         self._is_training = False
         self._updates.clear()
+        self._arrived.take()
         if self._is_connected:
             self.disconnect()
             self.recovery.end()
@@ -310,7 +319,10 @@ class SimulatedLearner:
         self._is_connected = True
         self._to_leader = hub.feed
         if self._is_training:
-            self.core.joined(term=hub.term, local_step=0, global_step=hub.core.state.committed)
+            committed = hub.core.state.committed
+            self.core.joined(term=hub.term, local_step=0, global_step=committed)
+            for fragment in self._retained.on_new_term(self.core, hub.term, committed):
+                self._retained.drop(fragment)
         elif self._kernel.now == 0.0:
             self.train(donor=None)
         else:
@@ -324,6 +336,7 @@ class SimulatedLearner:
         self._connection += 1
         self.schedules.clear()
         self._pushes.clear()
+        self._pulls.clear()
         self.recovery.break_off()
 
     def reopen(self) -> None:
@@ -399,6 +412,9 @@ class SimulatedLearner:
             core.due.scheduled(*newest)
         while updates and updates[0][0] <= now:
             _, fragment, version = updates.popleft()
+            self._arrived.offer(fragment, (fragment, version))
+        undecided = [x.fragment for x in self._pushes.values()] if self._most_retained() else ()
+        for fragment, version in self._arrived.take(but=undecided):
             since = self._retained.drop(fragment)
             if since is None and self._keeps_all(fragment):
                 since = core.stamp_of_base(fragment)
@@ -420,6 +436,10 @@ class SimulatedLearner:
             )
             self._send(reported, STEP + self.index)
         self._await_step(position + 1)
+
+    def _most_retained(self) -> int:
+        run = self._hub.run
+        return most_retained(run.overlap, self.core.due.span) if run.keeps_delayed_steps else 0
 
     def _keeps_all(self, fragment: int) -> bool:
         is_unpushed = self._retained.is_unpushed(fragment)
@@ -446,14 +466,16 @@ class SimulatedLearner:
         """Records that the synchronizer accepted a push."""
         stamp = self._pushes.pop(key.global_step)
         self.core.accepted(stamp)
+        del self._pulls[key.global_step]
 
     def drop(self, key: ev.PushKey) -> None:
         """Cancels a rejected push. If no other push is in flight, the link is free at once."""
         if (stamp := self._pushes.pop(key.global_step, None)) is None:
             return
+        pull = self._pulls.pop(key.global_step)
         if self.core.is_on_base(stamp):
             self._retained.drop(key.fragment)
-            self._retained.on_dropped(key.fragment)
+            self._retained.on_dropped(pull)
         if not self._pushes:
             self._bulk_up.free_at = self._kernel.now
 
@@ -476,7 +498,7 @@ class SimulatedLearner:
             core.copied(core.stamp(fragment))
         else:
             core.forget(fragment)
-        answer = core.pull(pull)
+        answer = self._retained.answer(core, pull, self._most_retained())
         if not isinstance(answer, AnswerPush):
             why = answer.reason
             self._send(
@@ -486,10 +508,10 @@ class SimulatedLearner:
             )
             return
         stamp = self._pushes[step] = answer.stamp
-        if (run := self._hub.run).keeps_delayed_steps:
-            self._retained.drop(fragment)
-            has_room = len(self._retained) < most_retained(run.overlap, core.due.span)
-            self._retained.on_pushed(fragment, stamp if has_room else None)
+        self._pulls[step] = pull
+        self._retained.drop(fragment)
+        has_room = len(self._retained) < self._most_retained()
+        self._retained.on_pushed(pull, stamp if has_room else None)
         self._staleness[step] = step - core.global_step
         key = ev.PushKey(name, incarnation, step, fragment)
         counters = answer.counters

@@ -223,7 +223,7 @@ class _Stage:
             for item, (copy, base) in group:
                 staged = ValidatedGradient(self._received(merge, item, copy))
                 shift = None if base is None else _shift(before, self._states[base].state)
-                age = 0 if base is None else merger.age_of(step, item.base_step)
+                age = merger.age_of(step, item.base_step)
                 momentum = before.state.momentum
                 merger.add(step, p, staged, item.weight, shift=shift, momentum=momentum, age=age)
         version = Version(*merge.before[1:], before.state.digest())

@@ -89,6 +89,10 @@ class Counters:
         """Restarts a fragment's counters after an update, at the first step that it has kept."""
         self._origins[fragment] = self._applied[fragment] = kept_since or self.totals
 
+    def undo_acceptance(self, fragment: int) -> None:
+        """Moves a fragment's origin back to where its last update has left it."""
+        self._origins[fragment] = self._applied[fragment]
+
     def is_trained(self, fragment: int) -> bool:
         """Whether a step was made since the counters of ``fragment`` started."""
         return self.totals.num_steps > self._origins[fragment].num_steps

@@ -36,11 +36,9 @@ class PendingUpdates(Generic[T]):
         self._items.pop(fragment, None)
         self._items[fragment] = item
 
-    def take(self) -> list[T]:
-        """Removes and returns all updates, in the order in which they are to be applied."""
-        items = list(self._items.values())
-        self._items.clear()
-        return items
+    def take(self, but: Container[int] = ()) -> list[T]:
+        """Removes and returns the updates of all fragments not in ``but``, in their order."""
+        return [self._items.pop(fragment) for fragment in list(self._items) if fragment not in but]
 
 
 @lru_cache(maxsize=2)  # All learners of a simulated fleet get the same schedule.

@@ -88,7 +88,8 @@ class CaptureStore:
         is_after_reset = capture.stamp.local_step > self._overwritten_at_step
         is_retained = len(self.retained) < most_retained and capture.may_be_kept and is_after_reset
         capture.num_readers += is_retained  # Keeps its buffer from being reused.
-        self.retained.on_pushed(pull.fragment, capture if is_retained else None)
+        self.retained.on_pushed(pull, capture if is_retained else None)
+        self.retained.unanswered[pull.fragment] += 1
         return capture
 
     def release(self, capture: Capture) -> None:

@@ -10,7 +10,8 @@ A fragment passes through it as follows:
   `Capture`, and its `Stamp` says when it was made.
 - When the leader pulls, the background thread pushes the difference between the capture and its
   *base*, the published copy that was applied last.
-- An update waits here until the next boundary writes it into the model.
+- An update waits here until a boundary writes it into the model. That is the next one, unless the
+  outcome of a push of its fragment is open.
 
 A capture and its base must belong together, so applying an update drops the fragment's capture. If
 the run *keeps steps*, the update leaves the learner its unpushed work; see `retention`.
@@ -22,7 +23,8 @@ counts a step under the same lock as ``core``. ``connection`` is the learner's s
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Mapping
+from collections import Counter
+from collections.abc import Callable, Container, Mapping
 
 from decoupled_diloco.errors import Reason
 from decoupled_diloco.layout import Layout
@@ -152,6 +154,9 @@ class Exchange:
             elif self.grant.origin.is_discarded_by(grant.origin):
                 self._distrust_all()
                 self._captures.on_model_overwritten()
+            began_at = grant.global_step - grant.num_rounds_of_term
+            for fragment in self._captures.retained.on_new_term(self.core, grant.term, began_at):
+                self._captures.drop_retained(fragment)
             self._final_global_step = grant.global_step if grant.is_final else 0
             self.grant = grant
             self.core.joined(
@@ -214,10 +219,11 @@ class Exchange:
     def answer_pull(self, pull: PullRequest) -> PushWork | AnswerDecline:
         """Returns the capture and the base with which to answer a pull, or the reason to decline.
 
-        The caller must `release` the capture once it has encoded the push.
+        The caller must `release` the capture once it has encoded the push, and call `on_push_ended`
+        in any case.
         """
         with self._lock:
-            answer = self.core.pull(pull)
+            answer = self._captures.retained.answer(self.core, pull, self._most_retained())
             if isinstance(answer, AnswerDecline):
                 self.counts.declined[str(answer.reason)] += 1
                 return answer
@@ -230,6 +236,11 @@ class Exchange:
         """Releases a copy that a push has finished reading."""
         with self._lock:
             self._captures.release(capture)
+
+    def on_push_ended(self, fragment: int) -> None:
+        """Records that a push is no longer in flight, so that no update waits for it."""
+        with self._lock:
+            self._captures.retained.unanswered -= Counter([fragment])
 
     def on_push_result(self, stamp: Stamp, *, accepted: bool, outcome: str) -> None:
         """Records the outcome of a push."""
@@ -249,7 +260,7 @@ class Exchange:
             retained = self._captures.retained
             if retained.copy_of(stamp.fragment) is work.capture:
                 self._captures.drop_retained(stamp.fragment)
-            retained.on_dropped(stamp.fragment)
+            retained.on_dropped(work.answer.pull)
             if is_harmful:
                 retained.distrust(stamp.fragment)
 
@@ -286,7 +297,7 @@ class Exchange:
         with self._lock:
             self.core.count(num_tokens)
             self.trace.stepped()
-            return self._pending.take()
+            return self._pending.take(but=self._undecided)
 
     def take_updates(self) -> list[Update]:
         """Takes the pending updates without a step."""
@@ -450,6 +461,14 @@ class Exchange:
     @property
     def _keeps_steps(self) -> bool:
         return self.grant is not None and self.grant.settings.keeps_delayed_steps
+
+    @property
+    def _undecided(self) -> Container[int]:
+        """The fragments whose updates wait for the outcome of a push."""
+        is_over = 0 < self.run_progress.last_step <= self.core.due.global_step
+        if is_over or not self._keeps_steps or not self._pending:
+            return ()
+        return self._captures.retained.undecided(self._newest_versions)
 
     def _distrust_all(self) -> None:
         for fragment in self._bases:

@@ -40,6 +40,7 @@ class Grant:
         shard: data shard of this learner id.
         local_step: the local step at which to resume the data.
         global_step: global step of the synchronizer.
+        num_rounds_of_term: how many of those steps this leader has committed.
         num_tokens: the tokens that all learners had trained at that step.
         is_final: whether that step is the last of the run.
         seed: True if this incarnation must upload the initial parameters.
@@ -59,6 +60,7 @@ class Grant:
     shard: int
     local_step: int
     global_step: int
+    num_rounds_of_term: int = 0
     num_tokens: int = 0
     is_final: bool = False
     seed: bool

@@ -304,6 +304,7 @@ def _read_grant(response: synchronizer_pb2.JoinResponse) -> Grant:
         shard=response.shard,
         local_step=response.local_step,
         global_step=response.clock.own_step,
+        num_rounds_of_term=response.num_rounds_of_term,
         num_tokens=response.clock.num_tokens,
         is_final=response.clock.is_final,
         seed=response.seed,

@@ -210,6 +210,7 @@ class Pusher:
 
     def _on_push_done(self, task: asyncio.Task[None]) -> None:
         push = self._tasks.pop(task)
+        self._link.exchange.on_push_ended(push.pull.fragment)
         if push.next_report is not None:
             push.next_report.cancel()
         if not task.cancelled() and (error := task.exception()) is not None:
@@ -367,6 +368,8 @@ class Pusher:
                 offset = _parse_resume_offset(error, len(payload))
                 self._last_error = str(error)
                 self._link.exchange.connection.record_failure(error)
+                if upload is not None and not self._link.exchange.connection.online:
+                    num_attempts = 0  # Only the answer tells whether the next update has the push.
             else:
                 self._last_error = ""
                 self._link.snapshots.observe(response.clock)

@@ -113,8 +113,8 @@ class AcceptPush(Effect):
 
     Attributes:
         weight: weight of the contribution.
-        rebase: True if its base is older than the published copy. The shell must then add
-            (published_now - published_base) to the vector first.
+        rebase: True if its base is older than the published copy, under the recipe ``classic``.
+            The shell must then add (published_now - published_base) to the vector first.
     """
 
     key: PushKey

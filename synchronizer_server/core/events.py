@@ -18,6 +18,7 @@ from synchronizer_server.core.data.records import DataRange, LeaseWish, SourceCl
 WAIT_FOR_ROOM: Final = "staging room"
 WAIT_FOR_VALIDATION: Final = "validation"
 WAIT_FOR_RELAY: Final = "relay"
+WAIT_FOR_ROUND: Final = "its round"
 
 
 class PushKey(NamedTuple):
@@ -268,7 +269,7 @@ class PushHeld(Event):
 
     Attributes:
         key: identifies the push.
-        cause: `WAIT_FOR_ROOM`, `WAIT_FOR_VALIDATION` or `WAIT_FOR_RELAY`; empty when the wait ends.
+        cause: such as `WAIT_FOR_ROOM`; empty when the wait ends.
     """
 
     key: PushKey

@@ -39,6 +39,7 @@ class Lineage:
         """Starts from these versions, with nothing older retained."""
         self._chains = [deque([v], maxlen=self._num_retained + 1) for v in versions]
         self._contributed = [{} for _ in versions]
+        self._origins = list(versions)
         self.num_fragments = len(versions)
 
     def current(self, fragment: int) -> Version:
@@ -71,6 +72,15 @@ class Lineage:
         chain = self._chains[fragment]
         chain.clear()
         chain.append(version)
+        self._origins[fragment] = version
+
+    def has_had(self, fragment: int, version: Version, term: int) -> bool:
+        """Whether a version that is no longer retained is from ``term``, and not rolled back."""
+        origin = self._origins[fragment]
+        step = version.global_step
+        is_between = origin.global_step < step < self._chains[fragment][0].global_step
+        is_of_fragment = step % self.num_fragments == fragment
+        return version == origin or (is_between and is_of_fragment and version.term == term)
 
     def ancestry_of(self, fragment: int, version: Version) -> Ancestry:
         """Classifies ``version``, primarily by its digest.
@@ -96,6 +106,11 @@ class Lineage:
     def contribute(self, fragment: int, learner_id: str, global_step: int) -> None:
         """Records that the learner contributed to the round ``global_step``."""
         self._contributed[fragment][learner_id] = global_step
+
+    def is_in_round(self, fragment: int, learner_id: str, global_step: int) -> bool:
+        """Whether the learner's last contribution went to the round ``global_step``."""
+        is_known = 0 <= fragment < self.num_fragments
+        return is_known and self._contributed[fragment].get(learner_id) == global_step
 
     def contributed_since(self, fragment: int, learner_id: str, base: Version) -> bool:
         """Whether the learner's work since ``base`` is already merged, wholly or in part.

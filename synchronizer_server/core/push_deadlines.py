@@ -16,6 +16,8 @@ could move a deadline:
   slowest push took, whichever is longer. Progress does not extend that.
 - A push that occupies staging room while another learner waits for room is dropped once its *turn*,
   a generous time limit, is over. Otherwise one trickling push could keep out all that would arrive.
+- Until its round pulls, only silence makes an early push late. If the rounds stop, it is dropped
+  too, because a simple learner takes no step until it has the answer.
 """
 
 from __future__ import annotations
@@ -25,7 +27,7 @@ import statistics
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-from synchronizer_server.core.events import WAIT_FOR_ROOM
+from synchronizer_server.core.events import WAIT_FOR_ROOM, WAIT_FOR_ROUND
 from synchronizer_server.core.rounds import Pending, Round
 from synchronizer_server.core.state import CoreState
 
@@ -58,7 +60,7 @@ class PushDeadlines:
         times_s = round_.transfers_s[: self.state.quorum]
         quorum_s = max(times_s) if len(times_s) == self.state.quorum else None
         found = {name: self._of_push(push, quorum_s) for name, push in round_.pending.items()}
-        if (wanted_since := self._room_wanted_since()) is not None:
+        if (wanted_since := self.room_wanted_since()) is not None:
             usual_s = _TIMES_THE_USUAL_TURN * (self.usual_transfer_s() or 0.0)
             # The turn doubles so that a push of any size eventually fits, even the very first.
             turn_s = max(self.state.settings.push_timeout_s, usual_s) * 2.0**round_.num_turns_ended
@@ -79,18 +81,24 @@ class PushDeadlines:
 
     def _of_push(self, pending: Pending, quorum_s: float | None) -> Deadline:
         """``quorum_s`` is the time of the quorum's slowest push; None without a quorum."""
+        state = self.state
+        if pending.held_for == WAIT_FOR_ROUND:
+            opened_at = state.rounds[0].opened_at if state.rounds else state.now
+            since = max(pending.held_since, opened_at)
+            patience_s = state.settings.push_timeout_s + state.pace.full_sync_s()
+            return Deadline(since + patience_s, "the rounds before its own have stopped")
         if pending.held_for:
             return Deadline(math.inf, "")  # The end of the hold is an event, which sets a new one.
         if pending.progressed_at is None:
             return _after(pending, pending.limit_s)
-        timeout_s = self.state.settings.push_timeout_s
+        timeout_s = state.settings.push_timeout_s
         stalled = Deadline(pending.progressed_at + timeout_s, f"no progress for {timeout_s:.2f} s")
         if quorum_s is None:
             return stalled
         behind = _after(pending, max(pending.limit_s, _TIMES_THE_QUORUM * quorum_s))
         return behind if behind.at <= stalled.at else stalled
 
-    def _room_wanted_since(self) -> float | None:
+    def room_wanted_since(self) -> float | None:
         """Since when a learner without any staging room has been waiting for some, seconds."""
         pushes = [pulled for round_ in self.state.rounds for pulled in round_.pending.items()]
         waiting = [(name, push) for name, push in pushes if push.held_for == WAIT_FOR_ROOM]

@@ -8,6 +8,8 @@ The scheduler's pull makes a learner *pending* in a round. Its push then goes th
    counters, and accepts it. Behind a relay, it is only weighed here, and accepted together with
    the site's other pushes in `PushHandler.on_sum_staged`.
 
+An early push, which `links` explains, waits before step 3 until `PushHandler.adopt_early`.
+
 At any point before that, the learner can be taken out of the round. A *dropped* push was valid but
 is not wanted, and a *refused* one was wrong. Neither affects a sum, because the shell accumulates a
 push only after it is accepted.
@@ -35,6 +37,8 @@ from synchronizer_server.core.effects import (
     StagePush,
 )
 from synchronizer_server.core.events import (
+    WAIT_FOR_ROOM,
+    WAIT_FOR_ROUND,
     PullDeclined,
     PushFailed,
     PushHeld,
@@ -134,9 +138,42 @@ class PushHandler:
 
     def on_held(self, event: PushHeld) -> None:
         """Stops or restarts the clock of a push."""
-        _, pending = self._find_pending(event.key)
-        if pending is not None and pending.header is not None:
-            pending.hold(event.cause, self.state.now)
+        round_, pending = self._find_pending(event.key)
+        if round_ is None or pending is None or pending.header is None:
+            return
+        pending.hold(event.cause, self.state.now)
+        if event.cause == WAIT_FOR_ROUND:
+            self._on_arrived(round_, event.key.learner_id, pending)
+        is_blocked = event.cause == WAIT_FOR_ROOM and self.state.early and not pending.is_early
+        if is_blocked and PushDeadlines(self.state).room_wanted_since() is not None:
+            self.drop_early()  # They would keep their room until rounds that wait behind this one.
+
+    def _on_arrived(self, round_: Round, learner_id: str, pending: Pending) -> None:
+        if pending.is_early and not pending.has_arrived:
+            pending.has_arrived = True
+            pending.late_at = self.state.now + self.state.settings.push_timeout_s
+            self.state.links.on_arrived(round_, learner_id, pending, self.state.now)
+
+    def adopt_early(self, round_: Round, now: float) -> None:
+        """Gives a round that pulls its early pushes, and accepts those that have arrived."""
+        early = self.state.early.pop(round_.global_step, None)
+        for name, pending in () if early is None else early.pending.items():
+            round_.pending[name] = pending
+            pending.limit_s = pending.took_s(now) + self.state.links.on_time_s
+            pending.late_at = now + self.state.links.on_time_s
+            # The fragment has changed since the header was checked.
+            if pending.header and (verdict := self._check_base(pending.header)):
+                self._take_out(round_, name, verdict)
+            elif pending.staged is not None:
+                self.on_staged(pending.staged, self.state.roster.find(name), now)
+
+    def drop_early(self, learner_id: str | None = None, fragment: int | None = None) -> None:
+        """Drops the early pushes of a learner and of a fragment. None stands for all."""
+        verdict = dropped(Reason.TOO_LATE, "its round no longer wants it")
+        for early in self.state.early.values():
+            for name in list(early.pending) if fragment in (None, early.fragment) else ():
+                if learner_id in (None, name):
+                    self._take_out(early, name, verdict)
 
     def on_progressed(self, event: PushProgressed) -> None:
         """Records that more bytes are staged."""
@@ -164,6 +201,10 @@ class PushHandler:
             return False
         if pending.header is None:
             return False  # an earlier push, answered before the learner was pulled again
+        if type(event) is PushStaged and round_ is self.state.early.get(key.global_step):
+            pending.staged = event
+            self.on_held(PushHeld(key, WAIT_FOR_ROUND))
+            return False
         scale = self.state.scale
         num_steps = pending.header.num_steps
         scale.note_latest(key.fragment, key.learner_id, event.norm, num_steps)
@@ -257,11 +298,10 @@ class PushHandler:
 
     def on_declined(self, event: PullDeclined) -> None:
         """Handles a learner that has nothing to push in this round."""
-        round_ = self.state.round(event.global_step)
-        pending = round_.pending.get(event.learner_id) if round_ else None
-        if round_ is not None and pending is not None and pending.incarnation == event.incarnation:
-            if event.reason is Reason.OUT_OF_MEMORY_BUDGET:  # Its earlier pushes clog its link.
-                self.state.links.on_late(event.learner_id, pending, self.state.now)
+        fragment = event.global_step % max(self.state.num_fragments, 1)
+        key = PushKey(event.learner_id, event.incarnation, event.global_step, fragment)
+        round_, pending = self._find_pending(key)
+        if round_ is not None and pending is not None:
             self.drop(round_, event.learner_id, dropped(event.reason, "the learner declined"))
 
     @property
@@ -272,7 +312,7 @@ class PushHandler:
     def drop_late(self, now: float) -> None:
         """Drops every push that has missed its deadline, and updates the other deadlines."""
         deadlines = PushDeadlines(self.state)
-        for round_ in self.state.rounds:
+        for round_ in self.state.all_rounds:
             if not round_.is_overdue and all(now < x.late_at for x in round_.pending.values()):
                 continue
             round_.is_overdue = True
@@ -300,12 +340,12 @@ class PushHandler:
         if len(round_.accepted) >= self.state.quorum:
             self.state.links.on_late(learner_id, pending, self.state.now)
         reason = Reason.TOO_LATE if has_progressed else Reason.NO_PROGRESS
-        remove = self._take_out if is_excused or pending.is_hurried else self.drop
+        remove = self._take_out if is_excused or pending.is_early else self.drop
         remove(round_, learner_id, dropped(reason, deadline.message))
 
     def drop_learner(self, learner_id: str, reason: Reason, message: str) -> None:
         """Drops a learner from every round in which it is pending."""
-        for round_ in self.state.rounds:
+        for round_ in self.state.all_rounds:
             if learner_id in round_.pending:
                 self.drop(round_, learner_id, dropped(reason, message))
 
@@ -401,7 +441,7 @@ class PushHandler:
 
     def _find_pending(self, key: PushKey) -> tuple[Round | None, Pending | None]:
         """Returns the push's round, and its entry there if the round still waits for it."""
-        round_ = self.state.round(key.global_step)
+        round_ = self.state.round_for(key)
         if round_ is None or (pending := round_.pending.get(key.learner_id)) is None:
             return round_, None
         wanted = pending.incarnation == key.incarnation and round_.fragment == key.fragment
@@ -424,8 +464,14 @@ class PushHandler:
         name, incarnation, global_step, fragment = key
         pending = round_.pending.pop(name)
         weight = weight_of(header, state.settings.weighting)
-        is_needed = len(round_.accepted) < state.quorum
-        state.links.on_accepted(round_, name, pending, now, is_needed=is_needed)
+        if pending.is_early:
+            self._on_arrived(round_, name, pending)
+            learner.observe_transfer(pending.took_s(now))
+        else:
+            is_needed = len(round_.transfers_s) < state.quorum
+            state.links.on_accepted(round_, name, pending, now, is_needed=is_needed)
+            round_.transfers_s.append(now - pending.asked_at)
+            learner.observe_transfer(now - pending.asked_at)
         round_.accepted[name] = ContributionRecord(
             name,
             incarnation,
@@ -435,15 +481,15 @@ class PushHandler:
             header.num_steps,
             weight,
         )
-        round_.transfers_s.append(now - pending.asked_at)
-        learner.observe_transfer(now - pending.asked_at)
         learner.num_accepted += 1
         learner.merged_steps[fragment] = header.local_step
         state.scale.observe(fragment, name, norm, header.num_steps)
         state.quarantine.accepted(name)
         state.lineage.contribute(fragment, name, global_step)
         # The fragment's previous update may not have reached the learner when it made its copy.
-        rebase = header.base.digest != state.lineage.current(fragment).digest
+        # A learner that keeps its steps pushes only those, and a shift would undo the others'.
+        is_older = header.base.digest != state.lineage.current(fragment).digest
+        rebase = is_older and not state.settings.keeps_delayed_steps
         self._remember(key, _ACCEPTED_BEFORE)
         state.effects.append(AcceptPush(key, weight, rebase))
 
@@ -509,7 +555,9 @@ class PushHandler:
                     Reason.BASE_MISMATCH,
                     f"base {event.base} is not an ancestor of the current version {ours}",
                 )
-            if ancestry is Ancestry.STALE:
+            is_ours = lineage.has_had(key.fragment, event.base, self.state.term)
+            needs_values = not self.state.settings.keeps_delayed_steps
+            if ancestry is Ancestry.STALE and (needs_values or not is_ours):
                 return dropped(
                     Reason.STALE_BASE,
                     f"base {event.base} is no longer retained; the current version is {ours}",
@@ -523,6 +571,8 @@ class PushHandler:
         return None
 
     def _not_wanted(self, key: PushKey) -> PushVerdict:
+        if self.state.lineage.is_in_round(key.fragment, key.learner_id, key.global_step):
+            return _ACCEPTED_BEFORE  # The learner has been away for longer than answers are kept.
         round_ = self.state.round(key.global_step)
         asked = round_ is None or not round_.collecting
         if asked and 0 < key.global_step <= self.state.last_opened:

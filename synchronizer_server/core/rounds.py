@@ -18,7 +18,7 @@ from decoupled_diloco.errors import Reason
 from decoupled_diloco.values.versions import Incarnation, Version
 from synchronizer_server.core.data.records import DataRange, DataTotals
 from synchronizer_server.core.effects import RoundSummary
-from synchronizer_server.core.events import PushOpened
+from synchronizer_server.core.events import PushOpened, PushStaged
 from synchronizer_server.core.records import ContributionRecord, DropRecord
 
 
@@ -109,7 +109,9 @@ class Pending:
         held_since: when that wait began.
         held_s: duration of its earlier waits, seconds.
         is_pulled_again: True if this round has dropped the learner before.
-        is_hurried: True if its limit was shortened, because its link is slow.
+        is_early: True if an earlier round has pulled it, because its link is slow.
+        has_arrived: True once an early push is complete.
+        staged: the news that an early push is valid, which waits here for its round.
     """
 
     incarnation: Incarnation
@@ -126,7 +128,9 @@ class Pending:
     held_since: float = 0.0
     held_s: float = 0.0
     is_pulled_again: bool = False
-    is_hurried: bool = False
+    is_early: bool = False
+    has_arrived: bool = False
+    staged: PushStaged | None = None
 
     @property
     def is_receiving(self) -> bool:
@@ -165,7 +169,7 @@ class Round:
         grace_ended_at: when the learners were asked.
         pending: pulled learners whose pushes are undecided.
         accepted: contributions in order of accumulation.
-        transfers_s: the time that each of them took from its pull, seconds.
+        transfers_s: the time that each of them took from its pull, seconds, unless it was early.
         on_time_s: the longest time of a push that was on time, seconds; see `links`.
         is_overdue: True once a push has outlasted its adaptive limit since the grace window.
         asks_more_at: when an overdue round without a quorum next pulls further learners.

@@ -12,6 +12,8 @@ transitions of `rounds` until none is possible. An undisturbed round goes throug
    the learners' work and data, and the shell gets `PersistRound`.
 7. The shell answers with `RoundPersisted`, and the round is published.
 
+A learner with a slow link is pulled early in step 4, for a later round; see `links`.
+
 A round never gives up its global step, because that would leave a gap in the commits. If it loses
 its quorum in step 3, or accepts too few in step 5, it goes back to step 2 and keeps what it has
 accepted. Only the newest rounds are ever abandoned, when the run ends or the leader drains.
@@ -263,7 +265,7 @@ class Scheduler:
     def _spared(self, round_: Round) -> set[str]:
         """Ids of the learners with slow links, unless the others have kept this round waiting."""
         state = self.state
-        if not state.links.slow:
+        if not state.links.slow or state.is_in_last_sync(round_.global_step):
             return set()
         at = round_.quorum_at if round_.state is RoundState.GRACE else None
         if (at or state.now) - round_.opened_at > state.pace.push_limit_s(None):
@@ -306,7 +308,10 @@ class Scheduler:
         if not round_.live:  # not when a round pulls for a second time
             round_.measured_h = self._measure_h(round_)
             self.spans.on_round_pulled()
-        self._pull(round_, candidates, now, spared)
+        self.pushes.adopt_early(round_, now)
+        taken = {*round_.pending, *round_.accepted}
+        others = [x for x in candidates if x.learner_id not in taken]
+        self._pull(round_, others, now, spared)
 
     def _ask_more(self, round_: Round, now: float) -> None:
         """Pulls further learners into an overdue round that lacks its quorum.
@@ -331,25 +336,29 @@ class Scheduler:
         state = self.state
         live = [x.learner_id for x in state.roster.taking_part()]
         round_.live = tuple(sorted({*live, *round_.live}) if round_.is_overdue else live)
-        step = round_.global_step
         fragment = round_.fragment
+        planned = [(x, round_.global_step) for x in candidates if x.learner_id not in spared]
+        if slow := [x for x in candidates if x.learner_id in spared]:
+            early = state.links.plan_early(slow, round_, state.all_rounds)
+            planned += [(x, step) for x, step in early if not state.is_in_last_sync(step)]
         limits_s = {s: state.pace.push_limit_s(s) for s in {x.transfer_s for x in candidates}}
-        turns_s = state.links.limits_s(spared, state.rounds, now)
-        for learner in candidates:
+        for learner, step in planned:
             name = learner.learner_id
             incarnation = learner.incarnation
-            limit_s = usual_s = limits_s[learner.transfer_s]
-            if name in spared:
-                if name not in turns_s:
-                    continue
-                limit_s = turns_s[name]
-            learner.span.on_pulled(step, is_new_step=learner.fresh)
+            limit_s = limits_s[learner.transfer_s]
+            learner.span.on_pulled(round_.global_step, is_new_step=learner.fresh)
             learner.asked_step = learner.local_step
             if learner.rest is not None:
                 learner.rest.owed.discard(fragment)
-            pending = round_.pending[name] = Pending(incarnation, now, limit_s, now + limit_s)
-            pending.is_hurried = limit_s < usual_s
-            pending.is_pulled_again = round_.dropped.pop(name, None) is not None
+            if state.early:  # Its new push includes the steps of an early one.
+                self.pushes.drop_early(name, fragment)
+            target = round_
+            if step != round_.global_step:
+                stand_in = Round(global_step=step, fragment=fragment, opened_at=now, startup=False)
+                target = state.early.setdefault(step, stand_in)
+            pending = target.pending[name] = Pending(incarnation, now, limit_s, now + limit_s)
+            pending.is_early = target is not round_
+            pending.is_pulled_again = target.dropped.pop(name, None) is not None
             # If this round has dropped the learner before, its new push has the same key, and must
             # not get the earlier answer.
             self.pushes.forget((name, incarnation, step, fragment))
@@ -390,6 +399,7 @@ class Scheduler:
             message = f"version {order.target} of fragment {round_.fragment} is no longer retained"
             state.effects.append(RollBackFailed(fragment=round_.fragment, message=message))
             return True
+        self.pushes.drop_early(fragment=round_.fragment)
         for learner_id in list(round_.pending):
             why = f"an operator is rolling back fragment {round_.fragment}: {order.reason}"
             self.pushes.drop(round_, learner_id, dropped(Reason.ROLLED_BACK, why))
@@ -433,6 +443,8 @@ class Scheduler:
 
     def on_sum_lost(self, global_step: int) -> None:
         """Empties a round so that it collects again. An abandoned round stays abandoned."""
+        if (early := self.state.early.get(global_step)) is not None:
+            self.pushes.take_back(early)
         if (round_ := self.state.round(global_step)) is not None:
             self.pushes.take_back(round_)
             # With no push pending or accepted, a pulling round collects again at `advance`.
@@ -454,6 +466,7 @@ class Scheduler:
         assert round_.version is not None, "merged before persisted"
         assert round_.persisted_as is not None, "persisting when persisted"
         state.rounds.remove(round_)
+        state.early.pop(round_.global_step, None)  # A rollback has left it empty.
         state.committed = round_.global_step
         state.length.on_published(state.num_tokens, state.num_fragments, now)
         sync_s = now - round_.grace_ended_at
@@ -513,6 +526,7 @@ class Scheduler:
         if not state.finished and not state.draining:
             return
         state.complete = True
+        self.pushes.drop_early()
         if state.finished:
             state.effects.append(SendStop(global_step=state.committed))
         state.effects.append(Completed(global_step=state.committed))
@@ -523,7 +537,7 @@ class Scheduler:
         times = []
         if now < state.opens_at and self.why_not_open(now) == "pace":
             times.append(state.opens_at)
-        for round_ in state.rounds:
+        for round_ in state.all_rounds:
             if round_.state is RoundState.GRACE:
                 times.append(round_.grace_until)
             elif round_.state is RoundState.MERGED and round_ is state.rounds[0]:
@@ -531,6 +545,6 @@ class Scheduler:
             if round_.pending:
                 late_at = min([pending.late_at for pending in round_.pending.values()])
                 times += [late_at] if late_at < math.inf else []
-            if round_.is_overdue and len(round_.accepted) < state.quorum:
+            if round_.is_overdue and not round_.collecting and len(round_.accepted) < state.quorum:
                 times.append(round_.asks_more_at)
         return times

@@ -16,6 +16,7 @@ from synchronizer_server.core.account import Account
 from synchronizer_server.core.data.leases import DataLeases
 from synchronizer_server.core.data.records import DataRecord
 from synchronizer_server.core.effects import Effect
+from synchronizer_server.core.events import PushKey
 from synchronizer_server.core.length import RunLength
 from synchronizer_server.core.lineage import Lineage
 from synchronizer_server.core.links import SlowLinks
@@ -121,9 +122,10 @@ class CoreState:
         inherited_tokens: see `Restored`.
         scale: usual norms of outer gradients.
         quarantine: failure counts and quarantines.
-        links: the learners whose links are slow, and their turns.
+        links: the learners whose links are slow.
         now: time of the current event, seconds.
         rounds: rounds in flight, oldest first.
+        early: by t, a stand-in for each round that has early pushes and has not pulled yet.
         last_opened: t of the newest round.
         committed: t of the newest published round.
         opens_at: earliest time for the next round to open, seconds.
@@ -167,6 +169,7 @@ class CoreState:
     links: SlowLinks
     now: float = 0.0
     rounds: list[Round] = field(default_factory=list)
+    early: dict[int, Round] = field(default_factory=dict)
     last_opened: int = 0
     committed: int = 0
     opens_at: float = 0.0
@@ -259,6 +262,20 @@ class CoreState:
             if round_.global_step == global_step:
                 return round_
         return None
+
+    def round_for(self, key: PushKey) -> Round | None:
+        """The round that a push is for, or its stand-in if the push is early."""
+        early = self.early.get(key.global_step)
+        return early if early and key.learner_id in early.pending else self.round(key.global_step)
+
+    @property
+    def all_rounds(self) -> list[Round]:
+        """The rounds in flight, and then the stand-ins of `early`."""
+        return [*self.rounds, *self.early.values()]
+
+    def is_in_last_sync(self, global_step: int) -> bool:
+        """Whether no later round of the run merges the fragment of a global step."""
+        return self.last_step is not None and global_step + self.num_fragments > self.last_step
 
     @property
     def max_in_flight(self) -> int:

@@ -344,6 +344,7 @@ class SynchronizerCore:
         # The notice and the reports take different connections, so either may overtake the other.
         if event.owed is not None and event.local_step >= learner.local_step:
             learner.rest = Rest(event.local_step, set(event.owed), self.state.num_fragments)
+            self._pushes.drop_early(event.learner_id)  # They lack its last steps.
 
     def _on_drained(self, event: ev.LearnerDrained) -> None:
         learner = self.state.roster.find(event.learner_id)

@@ -506,12 +506,12 @@ class Engine:
         assert transfer is not None, "only staged pushes are accepted"
         self.rounds.frozen.on_accepted(key, transfer.frozen)
         self.health.peers.on_accepted(key, transfer.sample)
-        order = AddRange(weight=effect.weight)
+        round_ = self.core.state.round(key.global_step)
+        assert round_ is not None, "accepted into a round in flight"
+        base = round_.accepted[key.learner_id].base
+        age = self.merger.age_of(key.global_step, base.global_step)
+        order = AddRange(weight=effect.weight, age=age)
         if effect.rebase:
-            header = self.core.state.round(key.global_step)
-            assert header is not None, "accepted into a round in flight"
-            base = header.accepted[key.learner_id].base
-            order.age = self.merger.age_of(key.global_step, base.global_step)
             order.base.CopyFrom(version_to(self.core.state.lineage.own(key.fragment, base)))
             order.base_is_previous = is_previous(self.updates, key.fragment, base)
         encoding = transfer.encoding

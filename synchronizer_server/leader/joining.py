@@ -543,6 +543,7 @@ class JoinHandler:
             wants_trace=engine.deps.tape is not None,
             shard_addresses=engine.fragments.addresses,
             max_parts=engine.fragments.max_parts,
+            num_rounds_of_term=state.committed + 1 - state.first_step,
         )
         return with_flags(response)
 

@@ -250,7 +250,7 @@ class ShardedFragments(Fragments):
         is_news = was_serving or self._deps.committer.cut is not None or error.reason in LOST
         self._log_change(error.reason, error.message, logging.WARNING if is_news else logging.INFO)
         self._handle(ev.ShardsChanged(problem=error.message))
-        for round_ in list(self._deps.core.state.rounds):
+        for round_ in self._deps.core.state.all_rounds:
             is_open = round_.state not in _LOGGED and not round_.rolled_back
             if is_open and (round_.accepted or round_.pending):
                 self.num_sums_lost += 1

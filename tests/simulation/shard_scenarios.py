@@ -316,14 +316,14 @@ def a_round_that_one_shard_has_logged_becomes_a_rollback(seed):
 
 def a_restarted_shard_rebases_a_push(seed):
     """It has no updates in memory, and rebuilds old bases from the files that pruning has left."""
-    patient = {"heartbeat_timeout_s": 60.0, "quarantine_after": 0}
+    patient = {"recipe": "classic", "heartbeat_timeout_s": 60.0, "quarantine_after": 0}
     with sharded_fleet(
         seed, 1, merge="rda", granularity="row", retained_updates=4, **patient
     ) as fleet:
         (leader,) = fleet.until_healthy()
         learner = fleet.learners[0]
         pending = learner.exchange._pending
-        pending.take = list  # it applies no updates
+        pending.take = lambda **_: []  # it applies no updates
         learner.loop.is_paused = True  # frozen for a number of rounds, not of seconds
         fleet.publish_rounds(3 * fleet.settings.num_fragments)
         hit(fleet, leader.shards[0], ShardFault.KILL, 0.1)

@@ -267,9 +267,9 @@ UNSHARDED_MUTANTS = (
     Mutant("warm_states_are_not_checked_against_the_record", f"{SERVER}.replication.staging",
            "if held is None or version != held[0]:", "if held is None:"),
     Mutant("acceptance_is_undone_by_fencing", f"{CORE}.pushes",
-           "        for round_ in self.state.rounds:\n"
+           "        for round_ in self.state.all_rounds:\n"
            "            if learner_id in round_.pending:\n",
-           "        for round_ in self.state.rounds:\n"
+           "        for round_ in self.state.all_rounds:\n"
            "            round_.accepted.pop(learner_id, None)\n"
            "            if learner_id in round_.pending:\n"),
     Mutant("acknowledged_before_persisted", f"{SERVER}.replication.follower",

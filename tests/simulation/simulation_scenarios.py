@@ -453,12 +453,12 @@ def a_checkpoint_fails_on_a_full_disk(seed):
 
 def a_learner_pushes_against_a_base_that_is_several_versions_old(seed):
     """The leader rebuilds that base from its log, although newer checkpoints have replaced it."""
-    patient = {"heartbeat_timeout_s": 60.0, "quarantine_after": 0}
+    patient = {"recipe": "classic", "heartbeat_timeout_s": 60.0, "quarantine_after": 0}
     with directed_fleet(seed, num_learners=2, retained_updates=4, **patient) as fleet:
         fleet.until_healthy()
         learner = fleet.learners[0]
         pending = learner.exchange._pending
-        pending.take = list  # it applies no updates
+        pending.take = lambda **_: []  # it applies no updates
         learner.loop.is_paused = True  # frozen for a number of rounds, not of seconds
         fleet.publish_rounds(2 * fleet.settings.num_fragments + 1)
         learner.loop.resume()

@@ -2,40 +2,23 @@
 
 import random
 
-import numpy as np
 import pytest
 
 from synchronizer_server.core import events as ev
 from tests.simulation.harness.faults import Profile
 from tests.simulation.harness.run import profile_of, run_seed
 from tests.support.marked_fleet import (
+    INTERVAL,
     LEASES,
-    MarkedFleet,
+    PLAIN_MEAN,
     Site,
+    assert_no_step_is_merged_twice,
     listed_as_merged,
     marked_fleet,
     samples_in_model,
     warnings_of,
 )
 from tests.support.tiers import for_release
-
-INTERVAL = {"num_fragments": 12, "sync_interval": 12}
-PLAIN_MEAN = {"outer_optimizer": "sgd", "outer_learning_rate": 1.0}
-
-
-def assert_no_step_is_merged_twice(fleet: MarkedFleet) -> None:
-    """Checks that no two rounds have moved the element of one step forward."""
-    lineages = fleet.oracle.lineages
-    in_model = np.zeros((fleet.settings.num_fragments, len(fleet.steps)), bool)
-    for _, entry in reversed(list(lineages.ancestry(fleet.tip_of(fleet.leader())))):
-        if (p := entry.record.fragment) is None or entry.record.rolled_back:
-            continue
-        records = entry.record, lineages.nodes[entry.parent].record
-        after, before = (lineages.states[p, x.versions[p]].published for x in records)
-        is_moved = (after - before)[: len(fleet.steps)] > 1e-5
-        assert not (is_moved & in_model[p]).any()
-        in_model[p] |= is_moved
-    assert in_model.any()
 
 
 @pytest.mark.integration

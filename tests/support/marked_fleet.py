@@ -28,6 +28,8 @@ from tests.simulation.harness.loop import Process
 from tests.simulation.harness.run import running
 
 MAX_STEPS = 4096
+INTERVAL = {"num_fragments": 12, "sync_interval": 12}
+PLAIN_MEAN = {"outer_optimizer": "sgd", "outer_learning_rate": 1.0}
 LEASES = {"data_mode": "leases", "data_lease_length": 32}
 
 
@@ -175,6 +177,21 @@ class _Link(GrpcTransport):
                     await asyncio.sleep(self._site.push_s)
 
         return await super().push(delayed())
+
+
+def assert_no_step_is_merged_twice(fleet: MarkedFleet) -> None:
+    """Checks that no two rounds have moved the element of one step forward."""
+    lineages = fleet.oracle.lineages
+    in_model = np.zeros((fleet.settings.num_fragments, len(fleet.steps)), bool)
+    for _, entry in reversed(list(lineages.ancestry(fleet.tip_of(fleet.leader())))):
+        if (p := entry.record.fragment) is None or entry.record.rolled_back:
+            continue
+        records = entry.record, lineages.nodes[entry.parent].record
+        after, before = (lineages.states[p, x.versions[p]].published for x in records)
+        is_moved = (after - before)[: len(fleet.steps)] > 1e-5
+        assert not (is_moved & in_model[p]).any()
+        in_model[p] |= is_moved
+    assert in_model.any()
 
 
 def listed_as_merged(fleet: MarkedFleet) -> set[int]:

@@ -37,6 +37,7 @@ from synchronizer_server.tasks import first_of
 
 logger = logging.getLogger(__name__)
 
+_LEAST_POLL_S: Final = 0.01
 _PAUSE_TIMEOUTS: Final = 10
 """After a sum has failed, a site pushes directly for this many times ``push_timeout_s``."""
 
@@ -56,7 +57,8 @@ async def push_through_relays(engine: Engine, transfer: PendingPush, header: pb.
         if not header.ranges:
             raise malformed("a relayed push has no ranges")
         decode_payload(header, ranges, engine.deps.settings.codec_up)
-        if header.base.digest != engine.updates.version(key.fragment).digest:
+        is_older = header.base.digest != engine.updates.version(key.fragment).digest
+        if is_older and not engine.deps.settings.keeps_delayed_steps:
             engine.sites.release(key)  # The hub must rebase it.
             return False
         push = batch.pushes[key] = RelayedPush(transfer, RangedPush(key, ranges, batch.carriers))
@@ -71,7 +73,7 @@ async def push_through_relays(engine: Engine, transfer: PendingPush, header: pb.
 
 def _pending(engine: Engine, push: RelayedPush) -> Pending:
     key = push.transfer.key
-    round_ = engine.core.state.round(key.global_step)
+    round_ = engine.core.state.round_for(key)
     assert round_ is not None, "a push is released when it is answered"
     return round_.pending[key.learner_id]
 
@@ -290,6 +292,11 @@ class _Sum:
         keys = tuple(x.transfer.key for x in self._pushes)
         for key in keys:  # The site's link decides on their codec and chunks.
             engine.rounds.codecs.observe(key.learner_id, num_bytes, engine.deps.clock() - began)
+        state = engine.core.state
+        if self._key.global_step in state.early:
+            self._hold(ev.WAIT_FOR_ROUND)
+        while self._key.global_step in state.early:  # noqa: ASYNC110 - no effect marks its end
+            await asyncio.sleep(max(state.pace.round_s() / 4, _LEAST_POLL_S))
         if any(x.released.done() for x in self._pushes):
             return
         if any(type(x) is fx.AcceptPush for x in engine.handle(ev.SumStaged(keys=keys))):

@@ -307,9 +307,11 @@ class Sites:
     def _open_batch(self, key: PushKey) -> None:
         state = self._state
         site = self.of(key.learner_id)
-        round_ = state.round(key.global_step)
+        round_ = state.round_for(key)
         if site is None or round_ is None or key.learner_id not in round_.pending:
             return
+        if round_.pending[key.learner_id].is_early and not state.settings.keeps_delayed_steps:
+            return  # The hub must rebase it.
         if state.now < site.sums_after or not self._deps.committer.merger.can_sum(key.fragment):
             return
         newest = state.lineage.current(key.fragment).global_step

@@ -154,11 +154,14 @@ def test_other_outer_optimizers_are_replayed_across_stale_pushes_and_a_rollback(
 @pytest.mark.asyncio
 async def test_rebases_over_one_and_several_versions_are_replayed(tmp_path, codec_down):
     """The shift is the newest update for the first kind, and a difference for the second."""
-    async with bench_in(tmp_path, codec_down=codec_down, quarantine_after=0) as bench:
+    run = {"recipe": "classic", "codec_down": codec_down, "quarantine_after": 0}
+    async with bench_in(tmp_path, **run) as bench:
         await bench.run(8)
         for num_missed in (4, 12):
             with pytest.MonkeyPatch.context() as patch:
-                patch.setattr(bench.learners["c"]._session.exchange._pending, "take", list)
+                patch.setattr(
+                    bench.learners["c"]._session.exchange._pending, "take", lambda **_: []
+                )
                 await bench.run(num_missed, "ab")
                 await bench.run(4)
             await bench.run(8)

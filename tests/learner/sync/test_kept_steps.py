@@ -11,6 +11,8 @@ from benchmarks.harness.polling import until
 from decoupled_diloco.errors import Reason
 from decoupled_diloco.layout.in_flight import most_retained
 from learner_client import ModuleParameters
+from learner_client.core.learner_core import PullRequest
+from learner_client.transport.runtime import Runtime
 from tests.support.learner.learner_kit import (
     NAME,
     local_vector,
@@ -26,10 +28,11 @@ pytestmark = pytest.mark.asyncio
 
 
 @contextlib.asynccontextmanager
-async def running(dtype=torch.float32, **changes):
+async def running(dtype=torch.float32, *, has_time=False, **changes):
     settings = make_settings(**{"recipe": "fast", "codec_up": "fp32", **changes})
     service, model = ScriptedSynchronizer(settings), make_model(dtype=dtype)
-    async with make_learner(service, model, check_updates=False) as learner:
+    options = {"_runtime": Runtime()} if has_time else {}
+    async with make_learner(service, model, check_updates=False, **options) as learner:
         await until(lambda: NAME in service._down)
         yield Run(service, model, learner)
 
@@ -98,7 +101,6 @@ async def test_master_weights_keep_steps_that_are_too_small_for_the_models_dtype
         "last round",
         "told to",
         "refused",
-        "pulled again",
         "adopted after the pull",
         "adopted before the pull",
         "discarded",
@@ -120,9 +122,6 @@ async def test_an_update_overwrites_for_cause_or_if_a_step_could_be_merged_twice
         if case == "discarded":
             run.learner._session.discard_progress()
         run.step()
-        if case == "pulled again":
-            run.service.answer_pushes_with = Reason.ALREADY_MERGED
-            await run.pull(5)
         published = await run.publish(1)
         run.step()
         assert torch.equal(local_vector(run.learner, 1), published)
@@ -159,7 +158,7 @@ async def test_weights_that_no_step_has_moved_stay_exact_through_a_missed_round(
 
 @pytest.mark.parametrize("answer", ["accepted", "lost", "of a later leader"])
 async def test_an_outage_after_a_push_keeps_the_later_steps_and_never_the_pushed_ones(answer):
-    async with running() as run:
+    async with running(has_time=answer == "lost", push_timeout_s=0.2, push_floor_s=0.1) as run:
         run.service.hold_pushes = answer == "lost"
         if answer == "of a later leader":
             run.service.answer_pushes_with = Reason.STALE_TERM
@@ -169,6 +168,8 @@ async def test_an_outage_after_a_push_keeps_the_later_steps_and_never_the_pushed
         run.step()
         await run.publish(1)
         published = await run.publish(5)
+        await run.schedule(5, 2, 0)
+        await until(lambda: not run.learner._session.exchange._undecided)
         run.step()
         assert (local_vector(run.learner, 1) - published).tolist() == pytest.approx(
             [0.5] * len(published), abs=1e-5
@@ -189,17 +190,46 @@ async def test_a_restarted_learner_keeps_no_work_that_its_predecessor_may_have_p
         assert torch.equal(local_vector(learner, 1), published)
 
 
-async def test_pushes_beyond_the_bound_on_memory_are_overwritten():
+async def test_an_update_waits_for_the_answer_to_a_push_of_its_fragment():
+    async with running() as run:
+        exchange = run.learner._session.exchange
+        work = exchange.answer_pull(PullRequest(term=1, group=0, global_step=5, fragment=1))
+        published = await run.publish(1)
+        run.step()
+        assert exchange.core.versions[1].global_step == 0
+        exchange.on_push_rejected(work, is_harmful=False)
+        exchange.on_push_ended(1)
+        run.step()
+        kept = local_vector(run.learner, 1) - published
+        assert kept.tolist() == pytest.approx([0.75] * len(published), abs=1e-5)
+
+
+async def test_a_fragment_is_not_pushed_again_before_its_update_has_come():
+    async with running() as run:
+        await run.pull(1)
+        run.step()
+        run.service.pull(NAME, 5, 1)
+        await until(lambda: run.service.declined)
+        published = await run.publish(1)
+        run.step()
+        kept = local_vector(run.learner, 1) - published
+        assert kept.tolist() == pytest.approx([0.5] * len(published), abs=1e-5)
+
+
+async def test_a_pull_beyond_the_bound_on_memory_is_declined_and_loses_no_step():
     assert most_retained(overlap=1) == 3
     async with running() as run:
         for global_step in range(1, 5):
             await run.schedule(0, global_step % 4)
             run.step()
-            await run.pull(global_step)
+            if global_step < 4:
+                await run.pull(global_step)
+        run.service.pull(NAME, 4, 0)
+        await until(lambda: run.service.declined)
         published = {x % 4: await run.publish(x) for x in range(1, 5)}
         run.step()
         kept = [(local_vector(run.learner, p) - x).mean().item() for p, x in published.items()]
-        assert kept == pytest.approx([1.0, 0.75, 0.5, 0.0], abs=1e-5)
+        assert kept == pytest.approx([1.0, 0.75, 0.5, 1.5], abs=1e-5)
 
 
 async def test_a_restarted_learner_goes_on_counting_the_kept_steps():

@@ -51,6 +51,9 @@ async def test_undelivered_pushes_are_logged_once_until_their_fragments_arrive(r
             fails = global_step in (1, 3, 8)
             service.refuses = {"Push": DilocoError(reason, CAUSE)} if fails else {}
             await push(service, learner, model, global_step)
+            before, fragment = learner.status.num_updates, global_step % 4
+            service.publish(fragment, global_step, service.published[fragment][1] * 0 + 1)
+            await until(lambda before=before: learner.status.num_updates > before)
             assert len(warnings_of(caplog)) == (2 if global_step == 8 else 1)
         assert dict(learner.status.pushes) == {reason: 3, "ACCEPTED": 5}
 

@@ -37,14 +37,20 @@ async def push(service, learner, model, global_step: int) -> None:
 
 async def test_after_a_push_that_failed_a_slow_link_can_show_progress(monkeypatch):
     service, model = ScriptedSynchronizer(make_settings()), make_model()
-    offsets, add = [], Stager.add
+    offsets, chunks, add = [], [], Stager.add
     async with make_learner(service, model) as learner:
         monkeypatch.setattr("learner_client.sync.push_messages.SMALL_CHUNK_BYTES", 10)
         monkeypatch.setattr(Stager, "add", lambda *x: offsets.append(x[1]) or add(*x))
         for global_step, answer in ((1, Reason.NO_PROGRESS), (5, None), (9, None)):
             service.answer_pushes_with = answer
+            del offsets[:]
             await push(service, learner, model, global_step)
-    assert offsets == [0, 0, 10, 0]
+            chunks.append(offsets.copy())
+            before = learner.status.num_updates
+            service.publish(1, global_step, torch.ones_like(local_vector(learner, 1)))
+            await until(lambda before=before: learner.status.num_updates > before)
+            learner.step(num_tokens=4)
+    assert chunks == [[0], [0, 10], [0]]
     assert len(service.pushes) == 2
 
 

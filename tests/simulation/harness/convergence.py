@@ -169,7 +169,7 @@ def _check_end_state(fleet: SimulatedFleet) -> set[tuple[int, Version]]:
         oracle.received_versions - oracle.discarded_versions - oracle.lineages.versions_up_to(tip)
     )
     assert not lost or not oracle.is_strict, f"published and lost: {lost}"
-    assert oracle.lineages.count_merged_steps(tip) > 0, "nothing was merged"
+    assert any(oracle.lineages.merged_steps(tip).values()), "nothing was merged"
     versions = engine.updates.versions()
     oracle.lineages.check_states(
         versions, {p: engine.updates.state(p) for p in range(len(versions))}

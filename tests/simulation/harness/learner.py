@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
 from contextlib import aclosing
 from typing import Any, Final
 
@@ -21,7 +21,7 @@ from learner_client.core.learner_core import PullRequest, Stamp
 from learner_client.data.leased_data import LeasedData
 from learner_client.model.captures import HostCapture, PushWork
 from learner_client.state.exchange import Exchange
-from learner_client.state.grants import Update
+from learner_client.state.grants import Grant, Update
 from learner_client.transport.grpc import GrpcTransport
 from learner_client.transport.runtime import Runtime
 from tests.simulation.harness.environment import Environment, observe
@@ -75,6 +75,7 @@ class SimulatedLearner(Process):
         self.site = ""
         self.num_steps = 0
         self._has_entered = False
+        self._term = 0
         self.slow_until = 0.0
         self.slowdown = 1.0
         self.data: LeasedData | None = None
@@ -99,11 +100,12 @@ class SimulatedLearner(Process):
         self._accepted_at = {}
         self._has_entered = False
         self._rng = rng = random.Random(environment.rng.random())
-        self._model = model = FlatModel(environment.layout, next(self.scheduler.serial), rng)
+        self.model = model = FlatModel(environment.layout, next(self.scheduler.serial), rng)
         learner = self.new_learner(model)
         self.exchange = exchange = learner._root.exchange
         observe(loop, exchange.offer, self._on_update)
         observe(loop, exchange.on_update_applied, self._on_applied)
+        observe(loop, exchange.on_joined, self._on_joined)
         observe(loop, exchange.answer_pull, self._on_pull)
         observe(loop, exchange.on_push_result, self._on_push_answered)
         num_tokens = rng.choice((16, 24, 32))
@@ -125,6 +127,16 @@ class SimulatedLearner(Process):
                     incarnation = None if exchange.grant is None else exchange.grant.incarnation
                     environment.oracle.on_learner_stopped(self.learner_id, loop, incarnation, error)
                 self.kill()
+
+    def count_work(self, merged: Mapping[tuple[int, int], set[int]]) -> tuple[int, int]:
+        """Returns the steps of its latest run that are lost, and all, each once per fragment.
+
+        A step is lost if it is not among the ``merged`` ones, and its learner has it no longer.
+        """
+        model = self.model
+        given_up = [set(range(1, last + 1)) for last in model.written_at]
+        lost = (x - merged.get((model.number, p), set()) for p, x in enumerate(given_up))
+        return sum(map(len, lost)), model.num_steps * len(given_up)
 
     def new_learner(self, model: FlatModel, **options: Any) -> Learner:
         """Returns the learner of the current run. A subclass may add arguments."""
@@ -164,6 +176,11 @@ class SimulatedLearner(Process):
             environment.oracle.on_payload_sent(push[0].header, payload)
         return push
 
+    def _on_joined(self, _: None, grant: Grant) -> None:
+        if grant.term != self._term:  # The new leader may lack an accepted push.
+            self._term = grant.term
+            self._accepted_at.clear()
+
     def _on_update(self, _: None, update: Update) -> None:
         self.held[update.fragment] = update
         self.environment.oracle.on_update_received(
@@ -172,7 +189,7 @@ class SimulatedLearner(Process):
 
     def _on_applied(self, _: None, update: Update, pushed: Stamp | None = None) -> None:
         if pushed is not None:
-            self._model.on_steps_kept(update, pushed.totals.num_steps)
+            self.model.on_steps_kept(update, pushed.totals.num_steps)
             self.environment.counts["updates_that_kept_steps"] += 1
             self.environment.counts["updates_that_kept_missed_work"] += not pushed.local_step
 
@@ -181,7 +198,7 @@ class SimulatedLearner(Process):
             return
         assert isinstance(work.capture, HostCapture), "no island is simulated"
         stamp = work.answer.stamp
-        model = self._model
+        model = self.model
         first = model.written_at[pull.fragment]
         last = stamp.totals.num_steps
         uncredited = last - max(first, self._accepted_at.get(pull.fragment, 0))

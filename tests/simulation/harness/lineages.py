@@ -102,8 +102,8 @@ class Lineages:
                 is_equal = bits_of(state) == bits_of(expected)
             assert is_equal, f"fragment {fragment} is not {version}"
 
-    def count_merged_steps(self, tip: Key | None) -> int:
-        """Counts the inner steps merged up to ``tip``, and checks that none was merged twice."""
+    def merged_steps(self, tip: Key | None) -> dict[tuple[int, int], set[int]]:
+        """Returns the inner steps up to ``tip`` by model and fragment. None may be merged twice."""
         merged: dict[tuple[int, int], set[int]] = {}
         for key, node in self.ancestry(tip):
             for stretch in node.stretches:
@@ -111,4 +111,4 @@ class Lineages:
                 steps = set(range(stretch.first + 1, stretch.last + 1))
                 assert not known & steps, f"steps {known & steps} of {key} are merged again later"
                 known |= steps
-        return sum(len(steps) for steps in merged.values())
+        return merged

@@ -613,7 +613,7 @@ class Oracle:
         assert staged is not None, f"{key} is accepted and was never opened"
         vector, stretch = self._expected_vector(engine, staged, contribution.base)
         steps = contribution.base.global_step, key.global_step
-        age = merges_between(*steps, self._layout.num_fragments) if effect.rebase else 0
+        age = merges_between(*steps, self._layout.num_fragments)
         site_sum = self.sums.on_accepted(key, Weighted(vector, effect.weight))
         accepted.append(
             _Accepted(key.learner_id, effect.weight, vector, stretch, age, site_sum, staged.answer)
@@ -640,7 +640,7 @@ class Oracle:
         else:  # only its bytes say what a push holds that is falsified or has a residual
             vector = decoded
         newest = engine.updates.version(key.fragment)
-        if base.digest != newest.digest:
+        if base.digest != newest.digest and not self._settings.keeps_delayed_steps:
             # The newest update and the difference of the two copies may differ in the last bit.
             previous, shift = self._updates[key.fragment, newest]
             if previous.digest != base.digest:

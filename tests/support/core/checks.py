@@ -74,10 +74,10 @@ class Checks:
         for round_ in state.rounds:
             assert set(round_.pending) <= taking_part, "a round waits for an excluded learner"
             for pending in round_.pending.values():
-                assert pending.limit_s <= self.settings.push_timeout_s
+                assert pending.is_early or pending.limit_s <= self.settings.push_timeout_s
                 assert now < pending.late_at, "waits beyond the limit"
                 if len(round_.accepted) >= state.quorum and not pending.held_for:
-                    allowed_s = max(pending.limit_s, 2 * max(round_.transfers_s))
+                    allowed_s = max(pending.limit_s, 2 * max(round_.transfers_s, default=0))
                     own_s = now - pending.asked_at - pending.held_s
                     assert own_s <= allowed_s + 1e-9, "a straggler delays a round with a quorum"
             if round_.state is RoundState.GRACE:

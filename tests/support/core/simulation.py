@@ -206,7 +206,8 @@ class World(Learners, Checks):
         self.accepted_bases.add(once)
         assert effect.weight == weight_of(header)
         current = self.core.state.lineage.current(key.fragment)
-        assert effect.rebase == (header.base.digest != current.digest)
+        is_older = header.base.digest != current.digest
+        assert effect.rebase == (is_older and not self.settings.keeps_delayed_steps)
         accepted.append(push)
         self.answered(key, ef.Outcome.ACCEPTED, None)
 

@@ -56,15 +56,16 @@ class Site(Script):
     def _carry(self, seconds: float) -> None:
         """Shares the link equally among the learners, each of which sends its oldest push."""
         self.advance(seconds)
-        oldest: dict[str, ev.PushKey] = {}
-        for round_ in list(self.core.state.rounds):
+        oldest: dict[str, tuple[float, ev.PushKey]] = {}
+        for round_ in self.core.state.all_rounds:
             for name, pending in list(round_.pending.items()):
                 if pending.header is None:
                     self.push_open(name, t=round_.global_step)
                     self._left[self.headers[name].key] = 1.0
-                if pending.header is not None:
-                    oldest.setdefault(name, pending.header.key)
-        for key in oldest.values():
+                if pending.header is not None and not pending.has_arrived:
+                    sent = pending.asked_at, pending.header.key
+                    oldest[name] = min(oldest.get(name, sent), sent)
+        for _, key in oldest.values():
             left = self._left[key] = self._left[key] - seconds / len(oldest) / self.push_s
             self.feed(ev.PushProgressed(key=key, staged_bytes=round((1 - left) * 2**20)))
             if left < 1e-9:

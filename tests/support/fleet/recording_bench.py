@@ -122,7 +122,7 @@ async def disturbed(folder, **run):
         assert bench.learners["c"].trace.to_send().first > 0, "acknowledged"
         exchange = bench.learners["c"]._session.exchange
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(exchange._pending, "take", list)  # its updates are late
+            patch.setattr(exchange._pending, "take", lambda **_: [])  # its updates are late
             await bench.run(4)
         await bench.run(4)
         exchange.on_leases_lost()

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from collections import Counter
+
 import pytest
 
-from decoupled_diloco.errors import Reason
 from synchronizer_server.core import effects as ef
 from synchronizer_server.core import events as ev
 from tests.support.core.script import only, pulls
@@ -30,13 +31,62 @@ def test_a_congested_site_costs_little_pace_and_returns_soon(near, far, push_s):
     assert set(site.run(SYNC_S).shares.values()) == {1.0}
 
 
-@pytest.mark.parametrize(("push_s", "least_share"), [(0.4, 0.3), (1.5, 0.005)])
-def test_a_link_that_is_always_slow_contributes_in_turns(push_s, least_share):
+@pytest.mark.parametrize("push_s", [0.9, 1.5, 5.0])
+def test_a_link_that_is_always_slow_stays_busy_and_delivers_every_fragment(push_s):
     site = Site("abcd", "x", push_s)
-    site.run(20 * SYNC_S)
+    site.run(10 * SYNC_S)
+    first = len(site.log)
     period = site.run(40 * SYNC_S)
-    assert period.pace >= 0.9
-    assert period.shares["x"] >= least_share
+    assert period.pace >= 0.99
+    assert period.shares["x"] >= 0.6 * STEP_S / push_s
+    accepted = only((effect for _, effect in site.log[first:]), ef.AcceptPush)
+    counts = Counter(x.key.fragment for x in accepted if x.key.learner_id == "x")
+    assert len(counts) == FRAGMENTS
+    assert max(counts.values()) - min(counts.values()) <= 2
+
+
+@pytest.mark.parametrize("near", ["a", "abcd"])
+def test_a_push_that_outlasts_the_push_timeout_is_merged_while_it_progresses(near):
+    site = Site(near, "x", 9.0, push_timeout_s=2.0)
+    site.run(20 * SYNC_S)
+    period = site.run(20 * SYNC_S)
+    assert period.pace >= 0.99
+    assert period.shares["x"] >= 3 / (20 * FRAGMENTS)
+    assert not only((effect for _, effect in site.log), ef.QuarantineChanged)
+
+
+def parked(site):
+    """Runs until an early push has arrived, and returns its key."""
+    for _ in range(10 * FRAGMENTS):
+        site.run(STEP_S)
+        for early in site.core.state.early.values():
+            if (pending := early.pending.get("x")) and pending.has_arrived:
+                return pending.header.key
+    raise AssertionError("no push is early")
+
+
+@pytest.mark.parametrize("cause", ["rest", "rollback", "room", "drain", "no steps"])
+def test_an_early_push_is_dropped_if_it_is_in_the_way(cause):
+    site = congested("abcd", "x", 0.9)
+    key = parked(site)
+    if cause == "rest":
+        place = {"local_step": site.steps["x"], "owed": ()}
+        site.feed(ev.LearnerRested(learner_id="x", incarnation=key.incarnation, **place))
+    elif cause == "rollback":
+        site.feed(ev.RollBack(fragment=key.fragment, reason="a test"))
+    elif cause == "no steps":
+        for _ in range(round(site.settings.push_timeout_s + 2 * SYNC_S)):
+            site.heard(*site.lives)
+            site.advance(1.0)
+    elif cause == "drain":
+        site.feed(ev.DrainStarted())
+    else:
+        site.mute.add("a")
+        site.run(STEP_S)
+        site.feed(ev.PushHeld(site.headers["a"].key, ev.WAIT_FOR_ROOM))
+    site.run(SYNC_S)
+    effects = [effect for _, effect in site.log]
+    assert [x.outcome for x in only(effects, ef.AnswerPush) if x.key == key] == [ef.Outcome.DROPPED]
 
 
 @pytest.mark.parametrize(("near", "far"), [("abc", "x"), ("ab", "xy"), ("a", "xyz")])
@@ -66,7 +116,7 @@ def test_a_congested_site_merges_alone_if_the_others_stop_stepping():
     assert period.shares["x"] > 0.8
 
 
-def test_the_learners_of_a_site_rest_and_push_together():
+def test_the_learners_of_a_site_push_together():
     site = congested("a", "wxy", 0.2)
     for name in "wxy":
         site.core.state.roster.find(name).site = "east"
@@ -79,36 +129,25 @@ def test_the_learners_of_a_site_rest_and_push_together():
     assert period.shares["w"] == period.shares["x"] == period.shares["y"] > 0.03
 
 
-def test_a_hiccup_costs_no_contribution():
+def test_a_hiccup_delays_only_a_few_contributions():
     site = congested("ab", "x", 100.0)
     learner = site.core.state.roster.find("x")
     num_missed = site.core.state.committed - learner.num_accepted
-    site.run(0.5)
-    site.push_s = 0.05
-    site.run(0.25)
+    site.run(1.25)
     assert site.core.state.links.slow == {"x"}
+    site.push_s = 0.05
     site.run(2 * SYNC_S)
     assert not site.core.state.links.slow
-    assert site.core.state.committed - learner.num_accepted == num_missed
+    assert site.core.state.committed - learner.num_accepted <= num_missed + FRAGMENTS
 
 
-def test_a_learner_whose_earlier_pushes_clog_its_link_rests_too():
+def test_a_slow_link_is_given_one_push_at_a_time():
     site = congested("ab", "x", 100.0)
     site.run(SYNC_S)
-    num_pulls = 0
-    for _ in range(5 * FRAGMENTS):
-        for name, t in pulls(site.report("x", "a", "b") + site.advance(STEP_S)):
-            if name == "x":
-                num_pulls += 1
-                site.feed(
-                    ev.PullDeclined(
-                        learner_id=name,
-                        incarnation=site.lives[name],
-                        global_step=t,
-                        reason=Reason.OUT_OF_MEMORY_BUDGET,
-                    )
-                )
-    assert 0 < num_pulls <= 6
+    first = len(site.log)
+    site.run(5 * SYNC_S)
+    pulled = pulls(effect for _, effect in site.log[first:])
+    assert 0 < sum(name == "x" for name, _ in pulled) <= 3
 
 
 def test_no_grace_window_waits_for_a_learner_that_is_still_joining():

@@ -75,8 +75,9 @@ def test_the_weight_is_tokens_squared_over_steps(asked):
     assert accept.rebase is False
 
 
-def test_an_older_base_is_rebased_where_its_holder_contributed_nothing_since():
-    s = Script(settings(grace=False)).warm("a", "b", "c")
+@pytest.mark.parametrize("recipe", ["classic", "fast"])
+def test_an_older_base_is_rebased_only_if_learners_keep_no_steps(recipe):
+    s = Script(settings(grace=False, recipe=recipe)).warm("a", "b", "c")
     s.auto = set(ACTIONS)
     s.mute = {"c"}
     base = s.core.state.lineage.current(3)
@@ -90,7 +91,7 @@ def test_an_older_base_is_rebased_where_its_holder_contributed_nothing_since():
             if "c" in r.pending and r.fragment != 3:
                 s.decline("c", r.global_step)
     (accept,) = only(s.push("c", base=base), ef.AcceptPush)
-    assert accept.rebase is True
+    assert accept.rebase is (recipe == "classic")
 
 
 def test_second_push_on_the_same_base_is_refused():

@@ -45,12 +45,17 @@ async def test_retained_updates_are_smaller_than_their_fragment(codec, most):
         assert len(fleet.engine.updates._histories[0].chain) == most
 
 
-@pytest.mark.parametrize("age", [1, 2, 4])
-async def test_push_on_an_older_base_is_rebased(age):
-    """With a plain step at rate 1, the only contributor's parameters become the published ones."""
+@pytest.mark.parametrize(
+    ("recipe", "age"), [("classic", 1), ("classic", 2), ("classic", 4), ("fast", 1), ("fast", 6)]
+)
+async def test_push_on_an_older_base_is_rebased_only_under_classic(recipe, age):
+    """With a plain step at rate 1, the only contributor's parameters become the published ones.
+
+    A learner that keeps its steps adds only those, however old its base is.
+    """
     settings = make_settings(
         num_learners=2, codec_up="fp32", codec_down="fp32", retained_updates=4, startup_wait_s=0.0,
-        merge="average", outer_optimizer="nesterov",
+        merge="average", outer_optimizer="nesterov", recipe=recipe,
     )  # fmt: skip
     async with serving(settings=settings, store=StoreInMemory(checkpoint_every=2)) as fleet:
         (a,) = await fleet.seeded("a")
@@ -64,10 +69,11 @@ async def test_push_on_an_older_base_is_rebased(age):
         await b.step()
         pull = await b.expect("pull")
         assert pull.fragment == 1
+        start = older if recipe == "classic" else updates.published(1)
         gradient = np.linspace(-1, 1, len(older), dtype=np.float32)
         assert (await b.push(pull, gradient, base=version_to(base))).outcome == ACCEPTED
         await fleet.committed_is(pull.global_step)
-        np.testing.assert_allclose(updates.published(1), older - gradient, rtol=0, atol=1e-5)
+        np.testing.assert_allclose(updates.published(1), start - gradient, rtol=0, atol=1e-5)
 
 
 async def test_damaged_store_fails_the_rollback_and_not_the_leader():

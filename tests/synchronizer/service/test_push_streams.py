@@ -232,6 +232,7 @@ async def test_an_older_base_is_carried_over_exactly() -> None:
         codec_up="fp32",
         codec_down="fp32",
         outer_optimizer="nesterov",  # The formula below does not flatten.
+        recipe="classic",
     )
     async with serving(settings=settings) as fleet:
         a, b = await fleet.seeded("a", "b")
