@@ -288,7 +288,10 @@ class Session:
         if is_last and self.view.draining and may_deliver:
             deliver(self.exchange, self.data, cross, self._last_sync_s)
         offline_s = self._join_timeout_s
-        return rest(self.exchange, self.data, cross, is_last=is_last, offline_s=offline_s)
+        outcome = rest(self.exchange, self.data, cross, is_last=is_last, offline_s=offline_s)
+        if outcome is Outcome.MET:
+            self._monitor.journal.write("met", is_last=is_last)  # The launcher reads it.
+        return outcome
 
     def adopt_published(self, timeout_s: float | None) -> None:
         """Writes the published copies and buffers into the model."""

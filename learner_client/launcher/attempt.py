@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from contextlib import suppress
 from dataclasses import dataclass, field
+from itertools import takewhile
 from pathlib import Path
 from typing import Any, Final
 
@@ -26,6 +27,7 @@ class AttemptProgress:
         joined: it joined the fleet.
         num_steps: inner steps that it made.
         finished: it left the fleet because the run is complete.
+        has_met: the script's passes were over: it had ended with all sites, or found none left.
         drained: it left the fleet because an operator asked it to.
         has_left: it left the fleet for any reason.
         run: the run's progress at its last inner step or join.
@@ -35,10 +37,16 @@ class AttemptProgress:
     joined: bool = False
     num_steps: int = 0
     finished: bool = False
+    has_met: bool = False
     drained: bool = False
     has_left: bool = False
     run: RunProgress = field(default_factory=RunProgress)
     error: DilocoError | None = None
+
+    @property
+    def is_over(self) -> bool:
+        """Whether the run has ended, so that a restart would train nothing."""
+        return self.finished or self.has_met
 
     def check_not_early(self) -> None:
         """Raises ``ENDED_EARLY`` if the learner stopped long before the run's end."""
@@ -71,11 +79,14 @@ class Attempt:
         first_step = steps[0] if head and steps else 1  # Rotation may have removed the head.
         ends = [x for x in tail if x.get("kind") in {"joined", "stop"}]
         last = ends[-1] if ends else {}
+        since_join = takewhile(lambda x: x.get("kind") not in {"start", "joined"}, reversed(tail))
+        meetings = [x for x in since_join if x.get("kind") == "met"]
         run = {k: v for x in (*head, *tail) if x.get("kind") in _POSITIONS for k, v in x.items()}
         return AttemptProgress(
             joined=bool(steps) or any(x.get("kind") == "joined" for x in (*head, *tail)),
             num_steps=max(steps[-1] - first_step, 0) + 1 if steps else 0,
             finished=bool(last.get("finished")),
+            has_met=any(x.get("is_last") or not steps for x in meetings),
             drained=bool(last.get("draining")),
             has_left=last.get("kind") == "stop",
             run=RunProgress(

@@ -87,6 +87,7 @@ class Machines:
         self._selector = selectors.DefaultSelector()
         self._ranks: set[socket.socket] = set()
         self._links: dict[socket.socket, _Link] = {}
+        self._linking_rank: socket.socket | None = None
         if sys.platform == "linux":
             name = f"diloco-{secrets.token_hex(_TOKEN_BYTES)}"
             server = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
@@ -105,7 +106,8 @@ class Machines:
         while events := self._selector.select(timeout_s):
             timeout_s = 0.0
             for key, _ in events:
-                key.data(key.fileobj)
+                if self._selector.get_map().get(key.fd) is key:  # It may have been dropped since.
+                    key.data(key.fileobj)
 
     def report_failure(self) -> None:
         """Tells the other machines that this one's command has failed."""
@@ -168,10 +170,21 @@ class Machines:
         elif kind == HELLO:
             self._ranks.add(rank)
         else:
+            if rank is not self._linking_rank:
+                self._linking_rank = rank
+                self._forget_island()
             connection = socket.socket(fileno=descriptors[0])
             _keep_alive(connection)
             self._links[connection] = _Link(is_to_root=kind == TO_ROOT)
             self._selector.register(connection, selectors.EVENT_READ, self._on_machine)
+
+    def _forget_island(self) -> None:
+        """Torchrun may start new ranks in place, which wait for no machine of the old island."""
+        for connection, link in self._links.items():
+            if link.is_open:
+                self._drop(connection)
+        self._links.clear()
+        self.failed_at = math.inf
 
     def _on_machine(self, connection: socket.socket) -> None:
         link = self._links[connection]

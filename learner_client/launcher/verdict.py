@@ -77,6 +77,7 @@ def judge(code: int, failure: Failure, progress: AttemptProgress, *, is_stopped:
     if printed is not None:
         return Verdict(printed.exit_code)
     cannot_start = code in _CANNOT_START_CODES or (code == 1 and _CANNOT_START.match(failure.error))
-    if cannot_start and not progress.num_steps:
+    is_own_failure = code > 0 and code not in {EXIT_RETRY, EXIT_TOLD_TO_LEAVE, EXIT_TERMINATED}
+    if (cannot_start and not progress.num_steps) or (is_own_failure and progress.is_over):
         return Verdict(EXIT_USAGE)
     return Verdict(code if code > 0 else 128 - code)

@@ -46,8 +46,12 @@ class Machine:
         self._open.callback(self.launcher.close)
         name, _, token = self.launcher.variables[LAUNCHER_VARIABLE].partition(":")
         self.token = token.encode()
-        self.rank = stack.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET))
-        self.rank.connect(f"\0{name}")
+        self._stack, self._name = stack, name
+        self.start_rank()
+
+    def start_rank(self):
+        self.rank = self._stack.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET))
+        self.rank.connect(f"\0{self._name}")
         self.rank.send(self.token + HELLO)
 
     def take(self, connection, kind):
@@ -75,8 +79,8 @@ def island():
     """Returns a function that links three machines. ``prepare`` gets the last one's connection."""
     with contextlib.ExitStack() as stack:
 
-        def island(prepare=lambda _: None):
-            root, *others = (Machine(stack) for _ in range(3))
+        def island(prepare=lambda _: None, kept=()):
+            root, *others = (*kept, *(Machine(stack) for _ in range(3 - len(kept))))
             with socket.create_server(("127.0.0.1", 0)) as server:
                 for other in others:
                     with (
@@ -117,6 +121,21 @@ def end(members, codes):
 )
 def test_all_machines_succeed_or_none_does(island, own, agreed):
     assert end(island(), own) == agreed
+
+
+@pytest.mark.parametrize("is_noticed", [True, False])
+def test_ranks_that_torchrun_restarts_in_place_are_not_ended_for_the_old_loss(island, is_noticed):
+    *kept, lost = island()
+    if is_noticed:
+        lost.kill()
+        wait_for(lambda: all(x.has_seen_failure() for x in kept), "all have noticed")
+    for member in kept:
+        member.rank.close()
+        member.start_rank()
+    members = island(kept=kept)
+    lost.kill()
+    assert not any(x.has_seen_failure() for x in members)
+    assert end(members, [EXIT_OK] * 3) == [EXIT_OK] * 3
 
 
 @pytest.mark.parametrize("lost", range(3))

@@ -1,0 +1,44 @@
+"""Scripts that start again, or anew, in a run that has ended."""
+
+import pytest
+import torch
+
+from learner_client import Learner
+from learner_client.launcher.attempt import Attempt
+from tests.support.learner.learner_kit import descend, make_model
+from tests.support.learner.published_kit import synchronizer
+
+
+def train(fleet, *, epochs=1, after_loop=lambda: None, **options):
+    """Runs a script, and returns the number of its steps."""
+    model = make_model()
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    num_steps = 0
+    options |= {"address": fleet.address, "learner_id": "a", "tokens_per_step": 1}
+    with Learner(model, optimizer, **options) as learner:
+        for _ in range(epochs):
+            for _ in learner.batches(list(range(8))):
+                descend(model, optimizer)
+                num_steps += 1
+        after_loop()
+    return num_steps
+
+
+def fail():
+    raise OSError("Read-only file system")
+
+
+def test_the_launcher_sees_that_a_script_has_ended_with_the_run(tmp_path):
+    attempt = Attempt(None, journal := tmp_path / "a.jsonl")
+    with synchronizer(num_learners=1, epochs=1) as fleet:
+        assert train(fleet, journal=journal) == 8
+    assert attempt.progress().is_over
+
+
+def test_a_failure_after_the_loop_is_final_once_a_restart_has_found_no_work(tmp_path):
+    with synchronizer(num_learners=1, epochs=1) as fleet:
+        for is_over in (False, True):  # The first failure might lie between two epochs.
+            attempt = Attempt(None, journal := tmp_path / "a.jsonl")
+            with pytest.raises(OSError, match="Read-only"):
+                train(fleet, after_loop=fail, journal=journal)
+            assert attempt.progress().is_over is is_over
