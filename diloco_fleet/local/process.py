@@ -312,7 +312,7 @@ class Process:
                 "without joining the fleet; it must enter a Learner or Island, use a callback, or "
                 "run the trainer that --integration names (a Fabric loop needs a Learner)"
             )
-        if progress.finished:
+        if progress.is_over:
             return "after the run was complete"
         failure = (exit_code, progress.num_steps)
         self._failures = [*self._failures, failure] if failure in self._failures else [failure]

@@ -507,9 +507,7 @@ class Supervisor:
             is_complete = self._completed or self._reached_end()
             # A script that fails after the last step has probably not saved its results.
             failed = [
-                x
-                for x in self._learners
-                if x.error or (x.failure and x.attempt.progress().finished)
+                x for x in self._learners if x.error or (x.failure and x.attempt.progress().is_over)
             ]
             culprit = culprit or next(iter(failed), None)
         if culprit is not None:
