@@ -488,8 +488,10 @@ class Participant(ABC):
         # Weights that the script has changed since, such as its best ones, are left alone.
         if is_due and not self._call("close", lambda _: weights and weights.have_changed()):
             self._passes.is_complete = self._meet(is_last=True) is not Outcome.STOPPED
-        has_made_passes = self._own_schedule.num_calls and not self._view.finished
-        if has_made_passes and not (self._meter.num_steps or self._rank or self._view.draining):
+        if self._meter.num_steps or self._view.draining:
+            return
+        self._call("close", _refuse_new_script)
+        if self._own_schedule.num_calls and not (self._view.finished or self._rank):
             _LOG.warning(_NOTHING_LEFT_LINE)
 
     def _on_batch(self, batch: object) -> None:
@@ -832,6 +834,8 @@ class Participant(ABC):
         try:
             if self._session is not None:
                 self._session.start_observers()
+            if self._view.finished:
+                self._call("enter", _refuse_new_script)
             self._frozen_changes.on_join()
             if "same_batches" in self._options.behaviors:
                 self._same_batches.on_join()
@@ -958,6 +962,22 @@ class Participant(ABC):
                 has_ended = reason == SCRIPT_ENDED and not termination.is_requested()
                 has_met = has_ended and self._passes.is_complete
                 self._ending.on_left(self._session, has_script_ended=has_ended, has_met=has_met)
+
+
+def _refuse_new_script(session: Session) -> None:
+    """Raises ``RUN_MISMATCH`` if a script without steps would end with another script's model."""
+    grant = session.grant
+    is_unchanged = session.view.global_step <= grant.global_step
+    if grant.is_new_script and is_unchanged and not termination.is_requested():
+        error = DilocoError(
+            Reason.RUN_MISMATCH,
+            f"run {grant.settings.run_id!r} was trained by another script or with other "
+            "arguments, and this one would end with that model; begin a new run with another "
+            "run_id and store, raise the run's length or the script's epochs, or get the old model "
+            "with `diloco export`",
+        )
+        session.record_error(error)
+        raise error
 
 
 def _check_workers(loader: object) -> None:

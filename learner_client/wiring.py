@@ -17,6 +17,7 @@ from learner_client.checkpoint.finder import RunFacts
 from learner_client.checkpoint.registry import Registry
 from learner_client.checkpoint.snapshots import SnapshotExchange
 from learner_client.checkpoint.training_state import TrainingState
+from learner_client.config.script_digest import script_digest
 from learner_client.core.connection import Change
 from learner_client.core.leadership import Move
 from learner_client.data.leased_data import LeasedData
@@ -142,6 +143,7 @@ class Components:
                 **(options.labels or {}),
             },
             fingerprints=dict(options.fingerprints or {}),
+            script=script_digest((name, str(address))),
         )
         self.monitor = Monitor(options.journal, options.metrics_address)
         self.exchange = exchange = (LocalExchange if options.is_local else Exchange)(

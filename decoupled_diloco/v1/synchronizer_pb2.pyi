@@ -281,6 +281,7 @@ class JoinRequest(_message.Message):
     ADDED_TOKENS_FIELD_NUMBER: _builtins.int
     DATA_LENGTH_FIELD_NUMBER: _builtins.int
     RELEASE_FIELD_NUMBER: _builtins.int
+    SCRIPT_FIELD_NUMBER: _builtins.int
     KNOWS_SOURCES_FIELD_NUMBER: _builtins.int
     SOURCE_LEASES_FIELD_NUMBER: _builtins.int
     protocol_version: _builtins.int
@@ -328,6 +329,8 @@ class JoinRequest(_message.Message):
     """With `leases`: the samples per epoch of the data that they belong to; 0 if that is unknown."""
     release: _builtins.str
     """The learner's release of this software."""
+    script: _builtins.str
+    """A digest of the user's script and its arguments; empty if it is unknown."""
     knows_sources: _builtins.bool
     """Read only by release 0.8.0."""
     @_builtins.property
@@ -411,12 +414,13 @@ class JoinRequest(_message.Message):
         added_tokens: _builtins.str = ...,
         data_length: _builtins.int = ...,
         release: _builtins.str = ...,
+        script: _builtins.str = ...,
         knows_sources: _builtins.bool = ...,
         source_leases: _abc.Iterable[Global___SourceLeases] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_shard", b"_shard", "claim", b"claim", "clock", b"clock", "previous_incarnation", b"previous_incarnation", "shard", b"shard"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_shard", b"_shard", "added_tokens", b"added_tokens", "claim", b"claim", "clock", b"clock", "data_length", b"data_length", "export_names_json", b"export_names_json", "fingerprints", b"fingerprints", "follows_tokens", b"follows_tokens", "frozen", b"frozen", "held", b"held", "knows_sources", b"knows_sources", "labels", b"labels", "layout_fingerprint", b"layout_fingerprint", "learner_id", b"learner_id", "leases", b"leases", "newest_protocol_version", b"newest_protocol_version", "packed", b"packed", "previous_incarnation", b"previous_incarnation", "protocol_version", b"protocol_version", "records_parts", b"records_parts", "relays_claim", b"relays_claim", "release", b"release", "request_id", b"request_id", "run_id", b"run_id", "run_uid", b"run_uid", "shard", b"shard", "site", b"site", "snapshot", b"snapshot", "source_leases", b"source_leases", "tensors", b"tensors"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_shard", b"_shard", "added_tokens", b"added_tokens", "claim", b"claim", "clock", b"clock", "data_length", b"data_length", "export_names_json", b"export_names_json", "fingerprints", b"fingerprints", "follows_tokens", b"follows_tokens", "frozen", b"frozen", "held", b"held", "knows_sources", b"knows_sources", "labels", b"labels", "layout_fingerprint", b"layout_fingerprint", "learner_id", b"learner_id", "leases", b"leases", "newest_protocol_version", b"newest_protocol_version", "packed", b"packed", "previous_incarnation", b"previous_incarnation", "protocol_version", b"protocol_version", "records_parts", b"records_parts", "relays_claim", b"relays_claim", "release", b"release", "request_id", b"request_id", "run_id", b"run_id", "run_uid", b"run_uid", "script", b"script", "shard", b"shard", "site", b"site", "snapshot", b"snapshot", "source_leases", b"source_leases", "tensors", b"tensors"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__shard: _TypeAlias = _typing.Literal["shard"]  # noqa: Y015
     _WhichOneofArgType__shard: _TypeAlias = _typing.Literal["_shard", b"_shard"]  # noqa: Y015
@@ -694,6 +698,7 @@ class JoinResponse(_message.Message):
     SHARED_FROZEN_FIELD_NUMBER: _builtins.int
     PACKED_FIELD_NUMBER: _builtins.int
     ORIGIN_FIELD_NUMBER: _builtins.int
+    IS_NEW_SCRIPT_FIELD_NUMBER: _builtins.int
     ACCEPTS_WARNINGS_FIELD_NUMBER: _builtins.int
     LOADERS_FIELD_NUMBER: _builtins.int
     SHARD_ADDRESSES_FIELD_NUMBER: _builtins.int
@@ -715,6 +720,8 @@ class JoinResponse(_message.Message):
     """Protocol version used from now on: the newest that both support."""
     wants_trace: _builtins.bool
     """True if a tape is recorded: the learner is to send its trace."""
+    is_new_script: _builtins.bool
+    """True if only other scripts than JoinRequest.script have trained the run so far."""
     accepts_warnings: _builtins.bool
     """Read only by release 0.8.0."""
     max_parts: _builtins.int
@@ -784,6 +791,7 @@ class JoinResponse(_message.Message):
         shared_frozen: _abc.Iterable[_builtins.str] | None = ...,
         packed: _abc.Iterable[_builtins.bytes] | None = ...,
         origin: _types_pb2.RunOrigin | None = ...,
+        is_new_script: _builtins.bool = ...,
         accepts_warnings: _builtins.bool = ...,
         loaders: Global___LoaderRecord | None = ...,
         shard_addresses: _abc.Iterable[_builtins.str] | None = ...,
@@ -794,7 +802,7 @@ class JoinResponse(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim", "clock", b"clock", "incarnation", b"incarnation", "loaders", b"loaders", "origin", b"origin", "settings", b"settings"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_warnings", b"accepts_warnings", "addresses", b"addresses", "claim", b"claim", "clock", b"clock", "incarnation", b"incarnation", "knows_sources", b"knows_sources", "layout_fingerprint", b"layout_fingerprint", "loaders", b"loaders", "local_step", b"local_step", "max_parts", b"max_parts", "num_rounds_of_term", b"num_rounds_of_term", "origin", b"origin", "packed", b"packed", "protocol_version", b"protocol_version", "seed", b"seed", "settings", b"settings", "shard", b"shard", "shard_addresses", b"shard_addresses", "shared_frozen", b"shared_frozen", "sources", b"sources", "wants_trace", b"wants_trace"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_warnings", b"accepts_warnings", "addresses", b"addresses", "claim", b"claim", "clock", b"clock", "incarnation", b"incarnation", "is_new_script", b"is_new_script", "knows_sources", b"knows_sources", "layout_fingerprint", b"layout_fingerprint", "loaders", b"loaders", "local_step", b"local_step", "max_parts", b"max_parts", "num_rounds_of_term", b"num_rounds_of_term", "origin", b"origin", "packed", b"packed", "protocol_version", b"protocol_version", "seed", b"seed", "settings", b"settings", "shard", b"shard", "shard_addresses", b"shard_addresses", "shared_frozen", b"shared_frozen", "sources", b"sources", "wants_trace", b"wants_trace"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -44,6 +44,7 @@ class Grant:
         num_tokens: the tokens that all learners had trained at that step.
         is_final: whether that step is the last of the run.
         seed: True if this incarnation must upload the initial parameters.
+        is_new_script: whether only other scripts had trained the run by that step.
         snapshot: global step of the newest snapshot that began before this join, and omits it.
         shard_addresses: where the initial parameters go, if the synchronizer has shards.
         max_parts: the most parts into which an island may split one range of those parameters.
@@ -64,6 +65,7 @@ class Grant:
     num_tokens: int = 0
     is_final: bool = False
     seed: bool
+    is_new_script: bool = False
     snapshot: int = 0
     shard_addresses: tuple[str, ...] = ()
     max_parts: int = 0

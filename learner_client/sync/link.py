@@ -27,6 +27,7 @@ class Identity:
         site: its datacenter, or empty.
         labels: key-value metadata for operators.
         fingerprints: texts by name, which the synchronizer compares with the run's.
+        script: the digest of the user's script.
         frozen: the model's frozen tensors, which the synchronizer compares with the run's.
         export_names: the model's `ExportNames` as JSON, which a new run stores.
     """
@@ -36,6 +37,7 @@ class Identity:
     site: str = ""
     labels: dict[str, str] = field(default_factory=dict)
     fingerprints: dict[str, str] = field(default_factory=dict)
+    script: str = ""
     frozen: tuple[FrozenTensor, ...] = ()
     export_names: str = ""
 

@@ -88,6 +88,7 @@ class Extensions:
         fine_tuned_from: the first round of the last fine-tuning in the run or an ancestor, or 0.
         corpus: the start of the hash of the shipped trainer's corpus; empty for a user's script.
         flattening: the run and recipe for which the hub was judged, and what it lacked to flatten.
+        scripts: the digest of each recent script, and the global step at which it first joined.
         unknown: the JSON text of whatever a later release has added, by its key.
     """
 
@@ -95,6 +96,7 @@ class Extensions:
     fine_tuned_from: int = 0
     corpus: str = ""
     flattening: tuple[str, str] = ("", "")
+    scripts: tuple[tuple[str, int], ...] = ()
     unknown: Mapping[str, str] = field(default_factory=dict)
 
 

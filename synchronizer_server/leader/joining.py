@@ -66,6 +66,7 @@ from synchronizer_server.leader.frozen import (
 from synchronizer_server.leader.health.monitor import HealthMonitor
 from synchronizer_server.leader.heartbeats import record_departure
 from synchronizer_server.leader.incarnations import require_current
+from synchronizer_server.leader.scripts import record_script
 from synchronizer_server.rpc.convert import (
     check_id,
     check_tensors,
@@ -173,6 +174,7 @@ class JoinHandler:
                 self._engine.deps.warnings.set(Reason.ISLAND_SHRUNK, learner_id, shrinkage)
                 self._check_division()
             response = self._response(learner_id, known, protocol)
+            response.is_new_script = record_script(self._engine.core.state, request.script)
             response.shared_frozen.extend(spec.name for spec in shared)
             return packed(response) if is_packed else response
 

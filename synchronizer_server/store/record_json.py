@@ -6,7 +6,7 @@ keys ``data`` and ``leases``. The rest is in ``extensions``, which omits what is
 - ``seed``, ``trained`` and ``details`` complete the unnamed source.
 - ``sources`` has the `SourceRecord.text` of each named source, and ``source_details`` its details.
 - ``merged_to`` and ``seeds_agree`` are the fields of `DataRecord`.
-- ``term_ends``, ``fine_tuned_from``, ``corpus`` and ``flattening`` are the fields of `Extensions`.
+- The other keys are the fields of `Extensions`.
 
 Records are validated as untrusted input. Every key must be present, no other key is allowed, and
 types must match exactly. Only ``extensions`` may have unknown keys, which a reader preserves, so
@@ -66,6 +66,7 @@ class _Data(NamedTuple):
     went_back: WentBack | None
 
 
+_Scripts = tuple[tuple[str, Count], ...]
 _TermEnds = tuple[tuple[Count, Count], ...]
 
 _PLAIN_FIELDS: Final = form_of_fields(RoundRecord, "data", "extensions")
@@ -102,6 +103,7 @@ def record_to_json(record: RoundRecord) -> str:
         "term_ends": record.extensions.term_ends,
         "fine_tuned_from": record.extensions.fine_tuned_from,
         "corpus": record.extensions.corpus,
+        "scripts": record.extensions.scripts,
         "flattening": record.extensions.flattening if any(record.extensions.flattening) else (),
     }
     unknown = {key: json.loads(text) for key, text in record.extensions.unknown.items()}
@@ -141,6 +143,7 @@ def record_from_dict(value: object) -> RoundRecord:
         fine_tuned_from=convert(
             extensions.pop("fine_tuned_from", 0), Count, f"{where}.fine_tuned_from"
         ),
+        scripts=convert(extensions.pop("scripts", []), _Scripts, f"{where}.scripts"),
         corpus=convert(extensions.pop("corpus", ""), str, f"{where}.corpus"),
         flattening=convert(
             extensions.pop("flattening", ["", ""]), tuple[str, str], f"{where}.flattening"

@@ -3,6 +3,7 @@
 import pytest
 import torch
 
+from decoupled_diloco.errors import DilocoError, Reason
 from learner_client import Learner
 from learner_client.launcher.attempt import Attempt
 from tests.support.learner.learner_kit import descend, make_model
@@ -13,15 +14,14 @@ def train(fleet, *, epochs=1, after_loop=lambda: None, **options):
     """Runs a script, and returns the number of its steps."""
     model = make_model()
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
-    num_steps = 0
     options |= {"address": fleet.address, "learner_id": "a", "tokens_per_step": 1}
     with Learner(model, optimizer, **options) as learner:
+        first = learner.local_step
         for _ in range(epochs):
             for _ in learner.batches(list(range(8))):
                 descend(model, optimizer)
-                num_steps += 1
         after_loop()
-    return num_steps
+        return learner.local_step - first
 
 
 def fail():
@@ -42,3 +42,24 @@ def test_a_failure_after_the_loop_is_final_once_a_restart_has_found_no_work(tmp_
             with pytest.raises(OSError, match="Read-only"):
                 train(fleet, after_loop=fail, journal=journal)
             assert attempt.progress().is_over is is_over
+
+
+@pytest.mark.parametrize("length", [{"epochs": 1}, {"total_global_steps": 4}])
+def test_a_changed_script_does_not_deliver_the_old_model(length, monkeypatch):
+    with synchronizer(num_learners=1, **length) as fleet:
+        monkeypatch.setattr("sys.argv", ["train.py", "--rate=1"])
+        assert train(fleet) > 0
+        monkeypatch.setattr("sys.argv", ["train.py", "--rate=2"])
+        for _ in range(2):  # Its first attempt does not make it the run's script.
+            with pytest.raises(DilocoError, match="another script") as caught:
+                train(fleet)
+            assert (caught.value.reason, caught.value.is_permanent) == (Reason.RUN_MISMATCH, True)
+        monkeypatch.setattr("sys.argv", ["train.py", "--rate=1"])
+        assert train(fleet) == 0
+
+
+def test_a_changed_script_may_train_on_and_then_belongs_to_the_run(monkeypatch):
+    with synchronizer(num_learners=1, epochs=1) as fleet:
+        assert train(fleet) == 8
+        monkeypatch.setattr("sys.argv", ["train.py", "--epochs=2"])
+        assert [train(fleet, epochs=2) for _ in range(2)] == [8, 0]
