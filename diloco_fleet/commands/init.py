@@ -19,6 +19,7 @@ from decoupled_diloco.config.spellings import TOKENS
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.files import storage_errors, write_file
 from decoupled_diloco.settings import RunSettings
+from diloco_fleet.admin.image_files import allow_list
 
 _PACKAGE: Final = Path(__file__).parents[1]
 _FIRST_COMPOSE_FILE: Final = "compose.project.yaml"
@@ -88,6 +89,7 @@ def command(
         # Compose would take a source without a leading dot or slash for the name of a volume.
         "compose_clone": _for_compose(os.path.join(".", clone)),
         **_commands(words, nproc_per_node),
+        "image_files": allow_list(words),
     }
     written = [_write(Path(file), fields) for file in _FILES]
     summary = _ALL_WRITTEN if all(written) else _SOME_KEPT

@@ -11,4 +11,5 @@ FROM decoupled-diloco/learner:dev
 
 # A container cannot write here. Save files in os.environ.get("DILOCO_RUN_DIR", ".").
 WORKDIR /app
+# It copies only what .dockerignore lets in.
 COPY --chown=10001:10001 . .
