@@ -50,7 +50,7 @@ def train_command(config_file: Path | None, **flags: object) -> int:
     """
     stop = stop_on_signals()
     with stop.held_back():  # importing torch takes seconds, and aborts if it is interrupted
-        from learner_client.launcher.identity import identified
+        from learner_client.launcher.identity import enrolled, identified
 
         loaded = _load(LearnerSettings, "learner", "command", flags, config_file)
         settings = identified(loaded.value)
@@ -58,8 +58,9 @@ def train_command(config_file: Path | None, **flags: object) -> int:
         if not settings.command.strip():
             from learner_client.train.loop import train
 
+    given = frozenset(name for name, origin in loaded.origins.items() if origin != "default")
+    settings = enrolled(settings, has_address="address" in given)
     if settings.command.strip():
-        given = frozenset(name for name, origin in loaded.origins.items() if origin != "default")
         return run_command(settings, given)
     return train(settings, stop)
 

@@ -38,7 +38,7 @@ _NOT_OF_SHARDS: Final = (
     "snapshots", "durability", "redis", "redis_password_file", "redis_ca", "redis_cert",
     "redis_key", "journal", "tape", "tape_dir", "tape_max_mb", "http_address", "http_insecure",
     "drain_s", "redis_min_replicas", "redis_sentinel_password_file", "shard_addresses",
-    "slow_standby", "peers", "key_file", "max_staged_mb", "max_peer_mb",
+    "slow_standby", "peers", "key_file", "max_staged_mb", "max_peer_mb", "certificate_days",
 )  # fmt: skip
 
 _MAIN_OPTIONS: Final = (
@@ -69,6 +69,8 @@ def cli() -> None:
 @click_options(RunSettings, exclude=("trainer_json",), shown_defaults=describe_defaults())
 def serve(config_file: Path | None, trainer_json_file: Path | None, **flags: object) -> int:
     """Serves one run until SIGTERM.
+
+    With an address beyond loopback, such as 0.0.0.0:50051, it prints a code for `diloco join`.
 
     If the store already holds a run, a run setting that you leave out keeps its stored value.
     """
@@ -181,7 +183,7 @@ def _run_process(
     "--peers",
     metavar="HOST:PORT,...",
     help="The other synchronizers, if the snapshot, a TERM.STEP, is only in one of the stores. Run "
-    "this before each of them starts. TLS comes from the DILOCO_TLS_* variables.",
+    "this before each of them starts. TLS comes from DILOCO_AUTHORITY or DILOCO_TLS_*.",
 )
 def restore(
     *,
@@ -197,6 +199,7 @@ def restore(
     """Restores a snapshot. The synchronizer resumes from it at its next start."""
     from decoupled_diloco.storage.snapshots import SnapshotName
     from synchronizer_server.node.branch import branch_stores
+    from synchronizer_server.node.own_certificates import OwnCertificates
     from synchronizer_server.node.restore import restore_among_peers, restore_store, was_restored
 
     location = path_or_url(snapshots) if snapshots else None
@@ -208,7 +211,8 @@ def restore(
         return EXIT_OK
     if peers:
         name = SnapshotName.parse(snapshot)
-        own = _load(ServerSettings, "synchronizer", {"peers": peers}, None).value
+        own = _load(ServerSettings, "synchronizer", {"peers": peers, "store": store}, None).value
+        own = OwnCertificates(own, run_id).settings
         result = restore_among_peers(
             store, run_id, name, skip_data, peers=own.peer_addresses, security=own.security()
         )

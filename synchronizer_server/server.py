@@ -17,6 +17,8 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
+import click
+
 from decoupled_diloco import open_files
 from decoupled_diloco.errors import EXIT_OK, EXIT_TERMINATED, DilocoError, Reason, UsageError
 from decoupled_diloco.kernels import NUMPY_REMEDY, this_platform, use_threads
@@ -28,6 +30,7 @@ from decoupled_diloco.rpc.channel import (
     require_secure,
     tune_allocator,
 )
+from decoupled_diloco.security.codes import DEFAULT_DAYS, Code
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.telemetry.journal import Journal
 from decoupled_diloco.v1 import (
@@ -35,6 +38,7 @@ from decoupled_diloco.v1 import (
     replication_pb2_grpc,
     synchronizer_pb2_grpc,
 )
+from decoupled_diloco.v1.admin_pb2 import InviteRequest
 from decoupled_diloco.values.urls import Url
 from synchronizer_server.capacity.check import check_capacity, has_usual_memory
 from synchronizer_server.election.authentication import read_key
@@ -58,6 +62,7 @@ from synchronizer_server.merge.flattening import threads_for
 from synchronizer_server.node.assembly import Resources
 from synchronizer_server.node.election_setup import Election, new_election
 from synchronizer_server.node.node import Node
+from synchronizer_server.node.own_certificates import OwnCertificates
 from synchronizer_server.node.ports import COMMON_SERVICES, SERVICES, Ports
 from synchronizer_server.node.run_settings import SettingsAdopted, SettingsChoice
 from synchronizer_server.node.shard import ShardProcess
@@ -87,7 +92,7 @@ from synchronizer_server.store.scrubbing import Scrubber
 from synchronizer_server.store.snapshots import STAGING
 from synchronizer_server.store.stored_settings import check_settings, record_settings
 from synchronizer_server.tape.recording import TapeOptions
-from synchronizer_server.tasks import first_of
+from synchronizer_server.tasks import cancel, first_of
 
 logger = logging.getLogger(__name__)
 
@@ -108,7 +113,9 @@ class Server:
 
     def __init__(self, run: RunSettings, settings: ServerSettings) -> None:
         self._run = run
-        self._settings = settings
+        self._has_default_authority = settings.needs_authority
+        self._certificates = OwnCertificates(settings, run.run_id)
+        self._settings = settings = self._certificates.settings
         self._snapshots = settings.snapshots or settings.store / SNAPSHOTS
         # Without peers, no standby ever acknowledges a round.
         is_alone = settings.durability == "standby" and not settings.peers
@@ -371,6 +378,8 @@ class Server:
             _answer_during_load(ports, page, resources),
             delay.run(),
             scrubber.run(),
+            self._certificates.keep_current(),
+            ports.authority.remind_peers(),
         ]
         if election is not None and not (self._settings.snapshots or self._settings.shards):
             series = store.snapshots, node.followed_cut, self._run, self._snapshot_runner
@@ -421,6 +430,10 @@ class Server:
         add_misdirected(server, self._refusals)
         add_reflection(server, (*SERVICES, *COMMON_SERVICES))
         logger.info("serving run %s on port %d", self._run.run_id, ports.port)
+        ports.authority.addresses = self._certificates.announce(ports.port)
+        # A hub that is given its authority usually writes to a log that others can read.
+        if self._has_default_authority:
+            click.echo(_invitation(ports.authority.invite(InviteRequest(days=DEFAULT_DAYS))))
         return ports
 
     def _page(self, view: ProcessView, election: Election | None, port: int) -> StatusPage | None:
@@ -448,6 +461,15 @@ class Server:
         )
 
 
+def _invitation(code: Code) -> str:
+    return (
+        f"\nTo add a machine within the next day, run this on it, with your own command:\n\n"
+        f"diloco join {code} -- python train.py\n\n"
+        f"It must reach {code.addresses[0]}; if not, restart with --advertise HOST:PORT. Keep the "
+        "code secret.\n`diloco invite` makes another.\n"
+    )
+
+
 async def _answer_during_load(ports: Ports, page: StatusPage | None, resources: Resources) -> None:
     """Opens the ports during a long load, so that neither learners nor a startup probe give up.
 
@@ -467,7 +489,12 @@ async def serve_shard(settings: ServerSettings) -> int:
         DilocoError: if the process cannot start or continue.
     """
     _prepare_process(settings)
-    return await _until_stopped(ShardProcess(settings).run())
+    certificates = OwnCertificates(settings)
+    renewing = asyncio.ensure_future(certificates.keep_current())
+    try:
+        return await _until_stopped(ShardProcess(certificates.settings).run())
+    finally:
+        await cancel(renewing)
 
 
 async def serve_until_stopped(settings: ServerSettings, serving: Awaitable[None]) -> int:

@@ -10,7 +10,7 @@ from decoupled_diloco.codecs import MAX_PARTS
 from decoupled_diloco.config.fields import Group, check_limits, choice, setting
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.layout import MAX_SHARDS
-from decoupled_diloco.rpc.channel import parse_address
+from decoupled_diloco.rpc.channel import is_loopback, parse_address
 from decoupled_diloco.security.settings import SecuritySettings
 from decoupled_diloco.telemetry.logs import LOG_FORMATS
 from decoupled_diloco.values.urls import Url
@@ -138,6 +138,25 @@ class ServerSettings(SecuritySettings):
         "let other machines and accounts read the plain HTTP status page, but not call gRPC",
         Group.SECURITY,
     )
+    authority: Path | None = setting(
+        None,
+        "folder with ca.crt and ca.key, created if missing, from which this process issues its own "
+        "certificate and those of sites that join [default: in the store, for an address beyond "
+        "loopback without tls_cert or insecure]",
+        Group.SECURITY,
+    )
+    tls_hosts: str = setting(
+        "",
+        "comma-separated further names and addresses in the certificate that this process issues "
+        "for itself",
+        Group.SECURITY,
+    )
+    certificate_days: float = setting(
+        30.0,
+        "validity of a site's certificate, which the site renews after a third of that time",
+        Group.SECURITY,
+        bounds=(1e-5, inf),
+    )
     known_tokens: Path | None = setting(
         None,
         "file of accepted bearer tokens; if set, clients authenticate with a token instead of a "
@@ -206,6 +225,12 @@ class ServerSettings(SecuritySettings):
     def shards(self) -> tuple[str, ...]:
         """Addresses of this synchronizer's shards."""
         return tuple(x.strip() for x in self.shard_addresses.split(",") if x.strip())
+
+    @property
+    def needs_authority(self) -> bool:
+        """Whether other machines can connect, and nothing says how to protect that."""
+        chosen = (self.authority, self.tls_cert, self.tls_key, self.tls_ca, self.insecure)
+        return not any(chosen) and not is_loopback(self.address)
 
     @property
     def max_parts(self) -> int:
@@ -280,7 +305,14 @@ class ServerSettings(SecuritySettings):
                 "known_tokens and peers or shards are given without token_file: each synchronizer "
                 "needs a token to connect to them",
             )
-        if self.denied_file is not None and self.tls_cert is None:
+        if self.known_tokens is not None and self.authority is not None:
+            raise UsageError(
+                Reason.CONFIG_CONFLICT,
+                "known_tokens and authority are both given, but a port takes either tokens or "
+                "certificates; leave one of them out",
+            )
+        has_tls = self.tls_cert or self.authority or self.needs_authority
+        if self.denied_file is not None and not has_tls:
             raise UsageError(
                 Reason.CONFIG_CONFLICT,
                 "denied_file is given without tls_cert: plaintext connections carry no peer name, "

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import datetime
 import ipaddress
+import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple, TypeVar
@@ -11,16 +12,21 @@ from typing import Final, NamedTuple, TypeVar
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes, serialization
-from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.hazmat.primitives.asymmetric.types import PrivateKeyTypes
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from decoupled_diloco.errors import Reason, UsageError
-from decoupled_diloco.security.identity import Role, spiffe_id
+from decoupled_diloco.security.identity import UNLIMITED, Role, Scope, spiffe_id
 
 _Extension = TypeVar("_Extension", bound=x509.ExtensionType)
 
-_BACKDATED: Final = datetime.timedelta(minutes=5)
+AUTHORITY_NAME: Final = "Decoupled DiLoCo"
+AUTHORITY_DAYS: Final = 3650.0
+LOCAL_HOSTS: Final = ("localhost", "127.0.0.1", "::1")
+"""Hosts in every server's certificate, for clients on the same machine."""
+
+BACKDATED: Final = datetime.timedelta(minutes=5)
 """Allowance for clock skew between machines."""
 
 _KEY_USAGE: Final = dict.fromkeys(
@@ -55,6 +61,7 @@ class Certificate:
         hosts: DNS names and addresses among them.
         for_clients: whether a client may use it.
         for_servers: whether a server may.
+        scope: its limits.
         parsed: the certificate itself.
     """
 
@@ -64,12 +71,18 @@ class Certificate:
     hosts: tuple[str, ...]
     for_clients: bool
     for_servers: bool
+    scope: Scope
     parsed: x509.Certificate
 
     @property
     def owner(self) -> str:
         """The identity in the certificate, for messages."""
         return ", ".join(self.uris) or "an unnamed peer"
+
+
+def new_key() -> ec.EllipticCurvePrivateKey:
+    """Returns a random key on the curve P-256."""
+    return ec.generate_private_key(ec.SECP256R1())
 
 
 def new_authority(name: str, *, now: datetime.datetime, days: float) -> KeyPair:
@@ -80,7 +93,7 @@ def new_authority(name: str, *, now: datetime.datetime, days: float) -> KeyPair:
         now: time, UTC.
         days: how long it is valid.
     """
-    key = ec.generate_private_key(ec.SECP256R1())
+    key = new_key()
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
     usage = {**_KEY_USAGE, "key_cert_sign": True, "crl_sign": True}
     certificate = (
@@ -89,7 +102,7 @@ def new_authority(name: str, *, now: datetime.datetime, days: float) -> KeyPair:
         .add_extension(x509.KeyUsage(**usage), critical=True)
         .sign(key, hashes.SHA256())
     )
-    return _pair(certificate, key)
+    return KeyPair(pem_of(certificate), key_pem(key))
 
 
 def issue(
@@ -100,19 +113,39 @@ def issue(
     hosts: Sequence[str] = (),
     now: datetime.datetime,
     days: float,
+    scope: Scope = UNLIMITED,
 ) -> KeyPair:
-    """Issues a certificate for one peer, with a key of its own.
+    """Like `certify`, with a new key."""
+    key = new_key()
+    certificate = certify(
+        authority, key.public_key(), role, name, hosts=hosts, now=now, days=days, scope=scope
+    )
+    return KeyPair(pem_of(certificate), key_pem(key))
 
-    Only synchronizers get a certificate that is valid for servers. All other roles get a
-    client-only certificate.
+
+def certify(
+    authority: KeyPair,
+    key: ec.EllipticCurvePublicKey,
+    role: Role,
+    name: str,
+    *,
+    hosts: Sequence[str] = (),
+    now: datetime.datetime,
+    days: float,
+    scope: Scope = UNLIMITED,
+) -> x509.Certificate:
+    """Issues a certificate for one peer. Only a synchronizer's or a relay's is valid for servers.
 
     Args:
         authority: the signing authority.
+        key: the peer's public key.
         role: the peer's role.
         name: the peer's name; for a learner, its learner id.
-        hosts: DNS names and addresses under which a synchronizer is dialled.
+        hosts: DNS names and addresses under which a server is dialled. A relay's code has those
+            that the relay will get.
         now: time, UTC.
         days: how long it is valid; never longer than its authority.
+        scope: its limits.
 
     Raises:
         UsageError: CONFIG_INVALID for an invalid name or host, or an unreadable or expired
@@ -120,7 +153,7 @@ def issue(
     """
     uri = spiffe_id(role, name)
     usages = [ExtendedKeyUsageOID.CLIENT_AUTH]
-    if hosts and not role.is_server:
+    if hosts and not (role.is_server or scope.relay):
         raise UsageError(
             Reason.CONFIG_CONFLICT, f"role {role} is client-only: omit its hosts ({hosts[0]})"
         )
@@ -132,7 +165,8 @@ def issue(
             )
         usages.insert(0, ExtendedKeyUsageOID.SERVER_AUTH)
     names = [x509.UniformResourceIdentifier(uri), *map(_general_name, hosts)]
-    return _issue(authority, f"{role}/{name}", names, usages, now=now, days=days)
+    subject = [*scope.attributes(), _common_name(f"{role}/{name}")]
+    return _sign(authority, key, subject, names, usages, now=now, days=days)
 
 
 def issue_server(
@@ -152,24 +186,32 @@ def issue_server(
     """
     # Also valid for clients, because the server's health check presents the same certificate.
     usages = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
-    return _issue(authority, name, [*map(_general_name, hosts)], usages, now=now, days=days)
+    key = new_key()
+    names = [*map(_general_name, hosts)]
+    certificate = _sign(
+        authority, key.public_key(), [_common_name(name)], names, usages, now=now, days=days
+    )
+    return KeyPair(pem_of(certificate), key_pem(key))
 
 
-def _issue(
+def _common_name(name: str) -> x509.NameAttribute[str]:
+    return x509.NameAttribute(NameOID.COMMON_NAME, name[:64])
+
+
+def _sign(
     authority: KeyPair,
-    common_name: str,
+    key: ec.EllipticCurvePublicKey,
+    subject: Sequence[x509.NameAttribute[str]],
     names: Sequence[x509.GeneralName],
     usages: Sequence[x509.ObjectIdentifier],
     *,
     now: datetime.datetime,
     days: float,
-) -> KeyPair:
+) -> x509.Certificate:
     signer = load_certificate(authority.cert, "the authority's certificate")
-    signing_key = _load_key(authority.key, "the authority's key")
-    if not isinstance(signing_key, ec.EllipticCurvePrivateKey):
-        raise UsageError(Reason.CONFIG_INVALID, "the authority's key is not an elliptic-curve key")
-    key = ec.generate_private_key(ec.SECP256R1())
-    subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, common_name[:64])])
+    signing_key = load_key(authority.key, "the authority's key")
+    if not isinstance(signing_key, ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey):
+        raise UsageError(Reason.CONFIG_INVALID, "the authority's key is neither ECDSA nor RSA")
     left = (signer.not_after - now) / datetime.timedelta(days=1)
     if left <= 0:
         raise UsageError(
@@ -178,19 +220,20 @@ def _issue(
             "peers would reject what it signs; replace it with `diloco certs init --overwrite`",
         )
     usage = {**_KEY_USAGE, "digital_signature": True}
-    certificate = (
-        _builder(subject, signer.parsed.subject, key.public_key(), now=now, days=min(days, left))
+    # Another tool may have computed the authority's key identifier in another way.
+    own_id = _extension(signer.parsed, x509.SubjectKeyIdentifier)
+    key_id = own_id or x509.SubjectKeyIdentifier.from_public_key(signing_key.public_key())
+    return (
+        _builder(x509.Name(subject), signer.parsed.subject, key, now=now, days=min(days, left))
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
         .add_extension(x509.KeyUsage(**usage), critical=True)
         .add_extension(
-            x509.AuthorityKeyIdentifier.from_issuer_public_key(signing_key.public_key()),
-            critical=False,
+            x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(key_id), critical=False
         )
         .add_extension(x509.ExtendedKeyUsage(usages), critical=False)
         .add_extension(x509.SubjectAlternativeName(names), critical=False)
         .sign(signing_key, hashes.SHA256())
     )
-    return _pair(certificate, key)
 
 
 def load_certificate(pem: bytes, what: str) -> Certificate:
@@ -221,6 +264,7 @@ def load_certificate(pem: bytes, what: str) -> Certificate:
         ),
         for_clients=usages is None or ExtendedKeyUsageOID.CLIENT_AUTH in usages,
         for_servers=usages is None or ExtendedKeyUsageOID.SERVER_AUTH in usages,
+        scope=Scope.of(parsed),
         parsed=parsed,
     )
 
@@ -232,7 +276,7 @@ def check_pair(pair: KeyPair, cert_name: str, key_name: str) -> Certificate:
         UsageError: CONFIG_INVALID.
     """
     certificate = load_certificate(pair.cert, cert_name)
-    key = _load_key(pair.key, key_name)
+    key = load_key(pair.key, key_name)
     try:
         fits = key.public_key() == certificate.parsed.public_key()
     except (ValueError, UnsupportedAlgorithm) as error:
@@ -263,7 +307,7 @@ def why_refused(pem: bytes, authorities: bytes, *, now: datetime.datetime) -> st
     if not certificate.for_clients:
         return "it is not for clients (extended key usage)"
     signers = [*load_certificates(authorities, "tls_ca"), *load_certificates(pem, "tls_cert")[1:]]
-    if any(_is_signed_by(certificate.parsed, signer) for signer in signers):
+    if any(is_signed_by(certificate.parsed, signer) for signer in signers):
         return None
     issuer = certificate.parsed.issuer.rfc4514_string()
     return f"its issuer ({issuer}) is not an authority in tls_ca"
@@ -283,7 +327,8 @@ def load_certificates(pem: bytes, what: str) -> list[x509.Certificate]:
         ) from error
 
 
-def _is_signed_by(certificate: x509.Certificate, signer: x509.Certificate) -> bool:
+def is_signed_by(certificate: x509.Certificate, signer: x509.Certificate) -> bool:
+    """Whether a certificate names this issuer and has its signature."""
     try:
         certificate.verify_directly_issued_by(signer)
     except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm):
@@ -312,10 +357,15 @@ def _builder(
         .issuer_name(issuer)
         .public_key(key)
         .serial_number(x509.random_serial_number())
-        .not_valid_before(now - _BACKDATED)
+        .not_valid_before(now - BACKDATED)
         .not_valid_after(now + datetime.timedelta(days=days))
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key), critical=False)
     )
+
+
+def is_host(name: str) -> bool:
+    """Whether a certificate can hold this DNS name."""
+    return len(name) <= 253 and bool(re.fullmatch(r"(\*\.)?[\w-]+(\.[\w-]+)*", name, re.ASCII))
 
 
 def _general_name(host: str) -> x509.GeneralName:
@@ -323,18 +373,15 @@ def _general_name(host: str) -> x509.GeneralName:
         return x509.IPAddress(ipaddress.ip_address(host))
     except ValueError:
         pass
-    labels = host.removeprefix("*.").split(".")
-    well_formed = all(
-        x and x.isascii() and all(c.isalnum() or c in "-_" for c in x) for x in labels
-    )
-    if not well_formed or len(host) > 253:
+    if not is_host(host):
         raise UsageError(
             Reason.CONFIG_INVALID, f"host is {host!r}; give a DNS name or an address, without port"
         )
     return x509.DNSName(host)
 
 
-def _load_key(pem: bytes, what: str) -> PrivateKeyTypes:
+def load_key(pem: bytes, what: str) -> PrivateKeyTypes:
+    """Reads a private key. Raises UsageError ``CONFIG_INVALID``, which calls the file ``what``."""
     try:
         return serialization.load_pem_private_key(pem, password=None)
     except (ValueError, TypeError, UnsupportedAlgorithm) as error:
@@ -343,9 +390,13 @@ def _load_key(pem: bytes, what: str) -> PrivateKeyTypes:
         ) from error
 
 
-def _pair(certificate: x509.Certificate, key: ec.EllipticCurvePrivateKey) -> KeyPair:
-    pem = serialization.Encoding.PEM
-    key_pem = key.private_bytes(
-        pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
+def pem_of(certificate: x509.Certificate | x509.CertificateSigningRequest) -> bytes:
+    """Returns a certificate, or a request for one, as PEM."""
+    return certificate.public_bytes(serialization.Encoding.PEM)
+
+
+def key_pem(key: ec.EllipticCurvePrivateKey) -> bytes:
+    """Returns a private key as unencrypted PEM."""
+    return key.private_bytes(
+        serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
     )
-    return KeyPair(certificate.public_bytes(pem), key_pem)

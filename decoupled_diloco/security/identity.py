@@ -1,8 +1,8 @@
 """Identifies the caller of an RPC: a role and a name, from its certificate or its token.
 
 The identity is the certificate's only URI, the SPIFFE ID ``spiffe://diloco/<role>/<name>``. DNS
-names, addresses and the common name are never used for it. This module does no I/O: gRPC's
-information about the peer is passed in.
+names, addresses and the common name are never used for it. The subject may narrow it to a `Scope`.
+This module does no I/O: gRPC's information about the peer is passed in.
 """
 
 from __future__ import annotations
@@ -13,9 +13,10 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
 from enum import StrEnum
-from typing import Final, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from cryptography import x509
+from cryptography.x509.oid import NameOID
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 
@@ -39,12 +40,16 @@ class Role(StrEnum):
     OPERATOR = "operator"
     VIEWER = "viewer"
     RELAY = "relay"
+    CODE = "code"
 
     @property
     def is_server(self) -> bool:
         """Whether such a peer accepts connections, so that its certificate names hosts."""
         return self in (Role.SYNCHRONIZER, Role.RELAY)
 
+
+MEMBERS: Final = frozenset(Role) - {Role.CODE}
+"""The roles of a fleet's processes and people. A code can only be exchanged for a certificate."""
 
 STATUS_READERS: Final = frozenset({Role.VIEWER, Role.OPERATOR, Role.SYNCHRONIZER})
 """The roles that may read a run's status."""
@@ -57,6 +62,35 @@ class Proof(StrEnum):
     TOKEN = "token"
 
 
+class Scope(NamedTuple):
+    """The limits of a certificate, each an organizational unit such as ``diloco:run=NAME``.
+
+    Attributes:
+        run: the only run that accepts it; empty for all runs of its authority.
+        code: id of the code that it came from, and with which it is revoked; empty for none.
+        relay: in a code, the site whose relay it admits; empty if it admits learners.
+    """
+
+    run: str = ""
+    code: str = ""
+    relay: str = ""
+
+    @classmethod
+    def of(cls, certificate: x509.Certificate) -> Scope:
+        """Reads it off a certificate."""
+        units = certificate.subject.get_attributes_for_oid(NameOID.ORGANIZATIONAL_UNIT_NAME)
+        found = dict(str(unit.value).partition("=")[::2] for unit in units)
+        return cls(*(found.get(f"{TRUST_DOMAIN}:{key}", "") for key in cls._fields))
+
+    def attributes(self) -> list[x509.NameAttribute[str]]:
+        """Returns it as parts of a certificate's subject."""
+        units = [f"{TRUST_DOMAIN}:{key}={value}" for key, value in self._asdict().items() if value]
+        return [x509.NameAttribute(NameOID.ORGANIZATIONAL_UNIT_NAME, unit) for unit in units]
+
+
+UNLIMITED: Final = Scope()
+
+
 @dataclass(frozen=True, slots=True)
 class Identity:
     """An authenticated peer.
@@ -67,12 +101,14 @@ class Identity:
         proof: the means by which it authenticated.
         not_after: expiry of the credential in UTC, or None. It is ignored in comparisons, so a peer
             with a renewed certificate is the same peer.
+        scope: the limits of its certificate, which comparisons ignore too.
     """
 
     role: Role
     name: str
     proof: Proof
     not_after: datetime | None = field(default=None, compare=False)
+    scope: Scope = field(default=UNLIMITED, compare=False)
 
     def __str__(self) -> str:
         return f"{self.role}/{self.name}"
@@ -254,19 +290,19 @@ def _of_certificate(auth_context: Mapping[str, Iterable[bytes]]) -> Identity | N
     if not any(pems):
         return None
     # Not peer_uri of the context: there a URI ends with its first NUL.
-    uris, not_after = _read(pems[0])
+    uris, not_after, scope = _read(pems[0])
     named = named_by(uris)
     if named is None:
         raise unauthenticated(
             f"the certificate names no single {_PREFIX}<role>/<name>, its URIs are "
             f"{[uri[:200] for uri in uris[:3]]}; issue one with `diloco certs issue`"
         )
-    return Identity(*named, Proof.CERTIFICATE, not_after)
+    return Identity(*named, Proof.CERTIFICATE, not_after, scope)
 
 
 @functools.lru_cache(maxsize=4096)
-def _read(pem: bytes) -> tuple[tuple[str, ...], datetime]:
-    """The URIs of a certificate, and until when it is valid, UTC.
+def _read(pem: bytes) -> tuple[tuple[str, ...], datetime, Scope]:
+    """The URIs of a certificate, until when it is valid in UTC, and its scope.
 
     Raises:
         DilocoError: UNAUTHENTICATED where its names cannot be read.
@@ -279,7 +315,7 @@ def _read(pem: bytes) -> tuple[tuple[str, ...], datetime]:
         uris = []
     except (ValueError, x509.DuplicateExtension, x509.UnsupportedGeneralNameType) as error:
         raise unauthenticated(f"the names of the certificate cannot be read: {error}") from error
-    return tuple(uris), parsed.not_valid_after_utc
+    return tuple(uris), parsed.not_valid_after_utc, Scope.of(parsed)
 
 
 def unauthenticated(message: str) -> DilocoError:

@@ -407,3 +407,211 @@ class AdminService(object):
             timeout,
             metadata,
             _registered_method=True)
+
+
+class AuthorityServiceStub(object):
+    """Gives certificates to sites. Every synchronizer serves it, whether it leads or not.
+    """
+
+    def __init__(self, channel):
+        """Constructor.
+
+        Args:
+            channel: A grpc.Channel.
+        """
+        self.Enroll = channel.unary_unary(
+                '/decoupled_diloco.v1.AuthorityService/Enroll',
+                request_serializer=decoupled__diloco_dot_v1_dot_admin__pb2.EnrollRequest.SerializeToString,
+                response_deserializer=decoupled__diloco_dot_v1_dot_admin__pb2.EnrollResponse.FromString,
+                _registered_method=True)
+        self.Invite = channel.unary_unary(
+                '/decoupled_diloco.v1.AuthorityService/Invite',
+                request_serializer=decoupled__diloco_dot_v1_dot_admin__pb2.InviteRequest.SerializeToString,
+                response_deserializer=decoupled__diloco_dot_v1_dot_admin__pb2.InviteResponse.FromString,
+                _registered_method=True)
+        self.Revoke = channel.unary_unary(
+                '/decoupled_diloco.v1.AuthorityService/Revoke',
+                request_serializer=decoupled__diloco_dot_v1_dot_admin__pb2.RevokeRequest.SerializeToString,
+                response_deserializer=decoupled__diloco_dot_v1_dot_admin__pb2.RevokeResponse.FromString,
+                _registered_method=True)
+        self.ListRevoked = channel.unary_unary(
+                '/decoupled_diloco.v1.AuthorityService/ListRevoked',
+                request_serializer=decoupled__diloco_dot_v1_dot_admin__pb2.ListRevokedRequest.SerializeToString,
+                response_deserializer=decoupled__diloco_dot_v1_dot_admin__pb2.ListRevokedResponse.FromString,
+                _registered_method=True)
+
+
+class AuthorityServiceServicer(object):
+    """Gives certificates to sites. Every synchronizer serves it, whether it leads or not.
+    """
+
+    def Enroll(self, request, context):
+        """Signs the key of a caller that holds a code, or renews a certificate that came from one.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Invite(self, request, context):
+        """Makes a code.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Revoke(self, request, context):
+        """Refuses codes from now on, and all certificates that came from them.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListRevoked(self, request, context):
+        """Returns the revoked codes, which a relay must refuse too.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+
+def add_AuthorityServiceServicer_to_server(servicer, server):
+    rpc_method_handlers = {
+            'Enroll': grpc.unary_unary_rpc_method_handler(
+                    servicer.Enroll,
+                    request_deserializer=decoupled__diloco_dot_v1_dot_admin__pb2.EnrollRequest.FromString,
+                    response_serializer=decoupled__diloco_dot_v1_dot_admin__pb2.EnrollResponse.SerializeToString,
+            ),
+            'Invite': grpc.unary_unary_rpc_method_handler(
+                    servicer.Invite,
+                    request_deserializer=decoupled__diloco_dot_v1_dot_admin__pb2.InviteRequest.FromString,
+                    response_serializer=decoupled__diloco_dot_v1_dot_admin__pb2.InviteResponse.SerializeToString,
+            ),
+            'Revoke': grpc.unary_unary_rpc_method_handler(
+                    servicer.Revoke,
+                    request_deserializer=decoupled__diloco_dot_v1_dot_admin__pb2.RevokeRequest.FromString,
+                    response_serializer=decoupled__diloco_dot_v1_dot_admin__pb2.RevokeResponse.SerializeToString,
+            ),
+            'ListRevoked': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListRevoked,
+                    request_deserializer=decoupled__diloco_dot_v1_dot_admin__pb2.ListRevokedRequest.FromString,
+                    response_serializer=decoupled__diloco_dot_v1_dot_admin__pb2.ListRevokedResponse.SerializeToString,
+            ),
+    }
+    generic_handler = grpc.method_handlers_generic_handler(
+            'decoupled_diloco.v1.AuthorityService', rpc_method_handlers)
+    server.add_generic_rpc_handlers((generic_handler,))
+    server.add_registered_method_handlers('decoupled_diloco.v1.AuthorityService', rpc_method_handlers)
+
+
+ # This class is part of an EXPERIMENTAL API.
+class AuthorityService(object):
+    """Gives certificates to sites. Every synchronizer serves it, whether it leads or not.
+    """
+
+    @staticmethod
+    def Enroll(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/decoupled_diloco.v1.AuthorityService/Enroll',
+            decoupled__diloco_dot_v1_dot_admin__pb2.EnrollRequest.SerializeToString,
+            decoupled__diloco_dot_v1_dot_admin__pb2.EnrollResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Invite(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/decoupled_diloco.v1.AuthorityService/Invite',
+            decoupled__diloco_dot_v1_dot_admin__pb2.InviteRequest.SerializeToString,
+            decoupled__diloco_dot_v1_dot_admin__pb2.InviteResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Revoke(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/decoupled_diloco.v1.AuthorityService/Revoke',
+            decoupled__diloco_dot_v1_dot_admin__pb2.RevokeRequest.SerializeToString,
+            decoupled__diloco_dot_v1_dot_admin__pb2.RevokeResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListRevoked(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/decoupled_diloco.v1.AuthorityService/ListRevoked',
+            decoupled__diloco_dot_v1_dot_admin__pb2.ListRevokedRequest.SerializeToString,
+            decoupled__diloco_dot_v1_dot_admin__pb2.ListRevokedResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)

@@ -140,3 +140,70 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         """Adds figures of a published copy to the run's curves. They change nothing else."""
 
 def add_AdminServiceServicer_to_server(servicer: AdminServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
+
+class AuthorityServiceStub:
+    """Gives certificates to sites. Every synchronizer serves it, whether it leads or not."""
+
+    @_typing.overload
+    def __new__(cls, channel: _grpc.Channel) -> _Self: ...
+    @_typing.overload
+    def __new__(cls, channel: _aio.Channel) -> AuthorityServiceAsyncStub: ...
+    Enroll: _grpc.UnaryUnaryMultiCallable[_admin_pb2.EnrollRequest, _admin_pb2.EnrollResponse]
+    """Signs the key of a caller that holds a code, or renews a certificate that came from one."""
+    Invite: _grpc.UnaryUnaryMultiCallable[_admin_pb2.InviteRequest, _admin_pb2.InviteResponse]
+    """Makes a code."""
+    Revoke: _grpc.UnaryUnaryMultiCallable[_admin_pb2.RevokeRequest, _admin_pb2.RevokeResponse]
+    """Refuses codes from now on, and all certificates that came from them."""
+    ListRevoked: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ListRevokedRequest, _admin_pb2.ListRevokedResponse]
+    """Returns the revoked codes, which a relay must refuse too."""
+
+@_typing.type_check_only
+class AuthorityServiceAsyncStub(AuthorityServiceStub):
+    """Gives certificates to sites. Every synchronizer serves it, whether it leads or not."""
+
+    def __init__(self, channel: _aio.Channel) -> None: ...
+    Enroll: _aio.UnaryUnaryMultiCallable[_admin_pb2.EnrollRequest, _admin_pb2.EnrollResponse]  # type: ignore[assignment]
+    """Signs the key of a caller that holds a code, or renews a certificate that came from one."""
+    Invite: _aio.UnaryUnaryMultiCallable[_admin_pb2.InviteRequest, _admin_pb2.InviteResponse]  # type: ignore[assignment]
+    """Makes a code."""
+    Revoke: _aio.UnaryUnaryMultiCallable[_admin_pb2.RevokeRequest, _admin_pb2.RevokeResponse]  # type: ignore[assignment]
+    """Refuses codes from now on, and all certificates that came from them."""
+    ListRevoked: _aio.UnaryUnaryMultiCallable[_admin_pb2.ListRevokedRequest, _admin_pb2.ListRevokedResponse]  # type: ignore[assignment]
+    """Returns the revoked codes, which a relay must refuse too."""
+
+class AuthorityServiceServicer(metaclass=_abc_1.ABCMeta):
+    """Gives certificates to sites. Every synchronizer serves it, whether it leads or not."""
+
+    @_abc_1.abstractmethod
+    def Enroll(
+        self,
+        request: _admin_pb2.EnrollRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.EnrollResponse, _abc.Awaitable[_admin_pb2.EnrollResponse]]:
+        """Signs the key of a caller that holds a code, or renews a certificate that came from one."""
+
+    @_abc_1.abstractmethod
+    def Invite(
+        self,
+        request: _admin_pb2.InviteRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.InviteResponse, _abc.Awaitable[_admin_pb2.InviteResponse]]:
+        """Makes a code."""
+
+    @_abc_1.abstractmethod
+    def Revoke(
+        self,
+        request: _admin_pb2.RevokeRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.RevokeResponse, _abc.Awaitable[_admin_pb2.RevokeResponse]]:
+        """Refuses codes from now on, and all certificates that came from them."""
+
+    @_abc_1.abstractmethod
+    def ListRevoked(
+        self,
+        request: _admin_pb2.ListRevokedRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.ListRevokedResponse, _abc.Awaitable[_admin_pb2.ListRevokedResponse]]:
+        """Returns the revoked codes, which a relay must refuse too."""
+
+def add_AuthorityServiceServicer_to_server(servicer: AuthorityServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -27,7 +27,10 @@ from typing import Any, Final
 
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.files import storage_errors, write_file
+from decoupled_diloco.security.authority import KEY_MODE, TLS_FILES, tls_settings
 from decoupled_diloco.security.certificates import (
+    LOCAL_HOSTS,
+    Certificate,
     KeyPair,
     check_pair,
     issue,
@@ -35,19 +38,20 @@ from decoupled_diloco.security.certificates import (
     load_certificate,
     new_authority,
 )
-from decoupled_diloco.security.identity import Role, parse_typed_principal
+from decoupled_diloco.security.identity import (
+    MEMBERS,
+    UNLIMITED,
+    Role,
+    Scope,
+    parse_typed_principal,
+)
 from decoupled_diloco.security.tokens import new_token, table_line
 
-LOCAL_HOSTS: Final = ("localhost", "127.0.0.1", "::1")
-"""Hosts in every server's certificate, for clients on the same machine."""
-
-_OWNER: Final = 0o600
 _GROUP: Final = 0o640
 _DIGEST: Final = "password.sha256"
 _RENEW_AT: Final = 2 / 3
 """Fraction of its validity period after which a certificate is renewed."""
 
-_FILES: Final = ("tls.crt", "tls.key", "ca.crt")
 _MAX_BYTES: Final = 2**20
 """Kubernetes refuses a larger Secret."""
 
@@ -75,8 +79,8 @@ class Principal:
             UsageError: CONFIG_INVALID.
         """
         found = parse_typed_principal(text)
-        if found is None:
-            roles = ", ".join(Role)
+        if found is None or found[0] not in MEMBERS:
+            roles = ", ".join(role for role in Role if role in MEMBERS)
             raise UsageError(
                 Reason.CONFIG_INVALID,
                 f"{text[:160]!r} is not ROLE/NAME, such as learner/learner-0; roles are {roles}, "
@@ -116,7 +120,7 @@ class CertificateFolder:
                 return False
             self._check_key_is_not_elsewhere()
             pair = new_authority(name, now=self._now, days=days)
-            self._write(self._ca_key, pair.key, mode=_OWNER)
+            self._write(self._ca_key, pair.key, mode=KEY_MODE)
             self._write(self._ca_cert, pair.cert)
             return True
 
@@ -135,11 +139,14 @@ class CertificateFolder:
                 path=self._ca_key,
             )
 
-    def issue(self, principal: Principal, hosts: tuple[str, ...], *, days: float) -> bool:
+    def issue(
+        self, principal: Principal, hosts: tuple[str, ...], *, days: float, run_id: str = ""
+    ) -> bool:
         """Issues a certificate; returns False if an existing one is kept.
 
-        A certificate is kept only if this CA signed it for these hosts and at least a third of its
-        validity is left. Under ``KEEP``, a new one also names the hosts of the old one.
+        A certificate is kept only if this CA signed it for these hosts and this run, and at least a
+        third of its validity is left. Under ``KEEP``, a new one also names the hosts of the old
+        one, and its run unless ``run_id`` names another.
 
         Raises:
             UsageError: CONFIG_CONFLICT if one exists and may not be kept or replaced, RUN_NOT_FOUND
@@ -148,10 +155,12 @@ class CertificateFolder:
         """
         if principal.role.is_server:
             hosts = self._all_hosts(str(principal), (principal.name, *hosts))
-        new = partial(issue, role=principal.role, name=principal.name, days=days)
+        old = self._found(str(principal)) if self._existing is Existing.KEEP else None
+        scope = Scope(run_id or (old.scope.run if old else ""))
+        new = partial(issue, role=principal.role, name=principal.name, days=days, scope=scope)
         self._authority()  # raises before any file is created
         with self._locked():
-            return self._issue(self._root / principal.role / principal.name, hosts, new)
+            return self._issue(self._root / str(principal), hosts, new, scope=scope)
 
     def issue_redis(self, extra_hosts: tuple[str, ...] = (), *, days: float) -> bool:
         """Creates the Redis certificate and password; returns False if both are kept.
@@ -174,15 +183,18 @@ class CertificateFolder:
                 return is_new
             made = new_token()
             self._write(digest, hashlib.sha256(made.encode()).hexdigest().encode())
-            self._write(password, made.encode(), mode=_OWNER)
+            self._write(password, made.encode(), mode=KEY_MODE)
             return True
 
     def hosts_of(self, owner: str) -> tuple[str, ...]:
         """Returns the hosts in the certificate of ``ROLE/NAME`` or ``redis``, if it is readable."""
+        return found.hosts if (found := self._found(owner)) else ()
+
+    def _found(self, owner: str) -> Certificate | None:
         path = self._root / owner / "tls.crt"
         with storage_errors(path, "reading"), contextlib.suppress(FileNotFoundError, UsageError):
-            return load_certificate(path.read_bytes(), str(path)).hosts
-        return ()
+            return load_certificate(path.read_bytes(), str(path))
+        return None
 
     def _all_hosts(self, owner: str, given: tuple[str, ...]) -> tuple[str, ...]:
         """A renewal that dropped a host would lock out every client that dials it."""
@@ -206,13 +218,12 @@ class CertificateFolder:
         hosts: tuple[str, ...],
         new: Callable[..., KeyPair],
         *,
-        mode: int = _OWNER,
+        mode: int = KEY_MODE,
+        scope: Scope = UNLIMITED,
     ) -> bool:
         authority = self._authority()
-        cert = folder / "tls.crt"
-        key = folder / "tls.key"
-        ca = folder / "ca.crt"
-        if self._is_kept(cert, key) and self._is_good(cert, key, ca, authority, hosts):
+        cert, key, ca = tls_settings(folder).values()
+        if self._is_kept(cert, key) and self._is_good(folder, authority, hosts, scope):
             return False
         pair = new(authority, hosts=hosts, now=self._now)
         # A reader between these writes sees a mismatched pair and retries.
@@ -233,7 +244,7 @@ class CertificateFolder:
             if self._is_kept(path):
                 return None
             token = new_token()
-            self._write(path, f"{token}\n".encode(), mode=_OWNER)
+            self._write(path, f"{token}\n".encode(), mode=KEY_MODE)
         return table_line(principal.role, principal.name, token)
 
     def not_after(self, principal: Principal) -> datetime.datetime:
@@ -257,8 +268,9 @@ class CertificateFolder:
         return len(there) == len(paths) and self._existing is Existing.KEEP
 
     def _is_good(
-        self, cert: Path, key: Path, ca: Path, authority: KeyPair, hosts: tuple[str, ...]
+        self, folder: Path, authority: KeyPair, hosts: tuple[str, ...], scope: Scope
     ) -> bool:
+        cert, key, ca = tls_settings(folder).values()
         with storage_errors(cert, "reading"):
             pair = KeyPair(cert.read_bytes(), key.read_bytes())
             try:
@@ -267,8 +279,8 @@ class CertificateFolder:
                 return False
             is_ours = ca.exists() and ca.read_bytes() == authority.cert
         lifetime = found.not_after - found.not_before
-        has_hosts = set(hosts) <= set(found.hosts)
-        return is_ours and has_hosts and self._now < found.not_before + lifetime * _RENEW_AT
+        fits = set(hosts) <= set(found.hosts) and found.scope == scope
+        return is_ours and fits and self._now < found.not_before + lifetime * _RENEW_AT
 
     def _authority(self) -> KeyPair:
         if not (self._ca_cert.exists() and self._ca_key.exists()):
@@ -353,7 +365,7 @@ def datacenter_secrets(root: Path, datacenter: str) -> list[dict[str, Any]]:
 
 
 def _secret_of(name: str, folder: Path) -> dict[str, Any]:
-    return _secret(f"{name}-tls", {file: folder / file for file in _FILES})
+    return _secret(f"{name}-tls", {file: folder / file for file in TLS_FILES.values()})
 
 
 def _secret(name: str, files: Mapping[str, Path]) -> dict[str, Any]:

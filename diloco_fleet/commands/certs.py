@@ -6,6 +6,7 @@ import json
 import math
 from collections.abc import Callable
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
@@ -13,6 +14,7 @@ import click
 
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.layout import MAX_SHARDS
+from decoupled_diloco.security.certificates import AUTHORITY_DAYS, AUTHORITY_NAME
 from decoupled_diloco.security.identity import Role, check_site
 from diloco_fleet.admin.certificates import (
     CertificateFolder,
@@ -24,8 +26,6 @@ from diloco_fleet.admin.certificates import (
 
 F = TypeVar("F", bound=Callable[..., Any])
 
-_NAME: Final = "Decoupled DiLoCo"
-_AUTHORITY_DAYS: Final = 3650.0
 _MOST_LEARNERS: Final = 10_000
 
 
@@ -33,6 +33,10 @@ _dir_option: Final = click.option(
     "--dir", "root", type=click.Path(path_type=Path), default=Path("certs"),
     show_default=True, help="folder for the CA and everything it issues",
 )  # fmt: skip
+
+_run_option: Final = click.option(
+    "--run-id", default="", help="the only run that accepts the certificates [default: any]"
+)
 
 
 def _folder_options(function: F) -> F:
@@ -56,10 +60,11 @@ class _Days(click.FloatRange):
         return days
 
 
-def _days_option(default: float) -> Callable[[F], F]:
+def days_option(default: float, most: float | None = None) -> Callable[[F], F]:
+    """Returns the option ``--days``. Without a limit, the authority's validity is the limit."""
     return click.option(
-        "--days", type=_Days(min=0.0, min_open=True, max=36500.0), default=default,
-        show_default=True, help="validity period in days",
+        "--days", type=_Days(min=0.0, min_open=True, max=most), default=default, show_default=True,
+        help="validity period in days" + ("" if most else ", or inf for as long as the authority"),
     )  # fmt: skip
 
 
@@ -67,15 +72,14 @@ def _days_option(default: float) -> Callable[[F], F]:
 def command() -> None:
     """Create certificates and tokens for the processes of a fleet.
 
-    Use this with Docker Compose, your own machines, or Kubernetes without cert-manager. Keep the
-    key of the certificate authority (authority/ca.key) off the fleet's machines, because it can
-    issue a certificate for any identity.
+    Sites that use `diloco join` need none of this. It keeps the key of the certificate authority
+    (authority/ca.key), which can issue a certificate for any identity, off the fleet's machines.
     """
 
 
 @command.command("init")
-@click.option("--name", default=_NAME, show_default=True, help="name of the CA")
-@_days_option(_AUTHORITY_DAYS)
+@click.option("--name", default=AUTHORITY_NAME, show_default=True, help="name of the CA")
+@days_option(AUTHORITY_DAYS, most=36500.0)
 @_folder_options
 def init_command(name: str, days: float, root: Path, keep: bool, overwrite: bool) -> None:
     """Create the certificate authority (CA)."""
@@ -97,12 +101,15 @@ def init_command(name: str, days: float, root: Path, keep: bool, overwrite: bool
     "localhost; repeatable",
 )  # fmt: skip
 @click.option("--init", "makes_authority", is_flag=True, help="create the CA if there is none")
-@_days_option(90.0)
+@_run_option
+@days_option(90.0)
 @_folder_options
 def issue_command(
     identities: tuple[str, ...],
     hosts: tuple[str, ...],
+    *,
     makes_authority: bool,
+    run_id: str,
     days: float,
     root: Path,
     **existing: bool,
@@ -117,10 +124,10 @@ def issue_command(
     """
     principals = [Principal.parse(text) for text in identities]
     if makes_authority:
-        _open(root, keep=True, overwrite=False).make_authority(_NAME, days=_AUTHORITY_DAYS)
+        _open(root, keep=True, overwrite=False).make_authority(AUTHORITY_NAME, days=AUTHORITY_DAYS)
     folder = _open(root, **existing)
     for principal in principals:
-        is_new = folder.issue(principal, hosts, days=days)
+        is_new = folder.issue(principal, hosts, days=days, run_id=run_id)
         until = folder.not_after(principal)
         done = "issued" if is_new else "kept"
         click.echo(f"{principal}: {done}, valid until {until:%Y-%m-%d %H:%M} UTC")
@@ -161,7 +168,8 @@ def issue_command(
     help="also reissue valid certificates, except the CA, and change the Redis password, which "
     "Redis reads only at startup",
 )  # fmt: skip
-@_days_option(90.0)
+@_run_option
+@days_option(90.0)
 @_dir_option
 def fleet_command(
     synchronizers: tuple[str, ...],
@@ -171,6 +179,7 @@ def fleet_command(
     relays: tuple[str, ...],
     num_shards: int,
     redis_hosts: tuple[str, ...],
+    run_id: str,
     days: float,
     root: Path,
     **existing: bool,
@@ -189,13 +198,14 @@ def fleet_command(
     clients = [principal for text in learners for principal in _learners(text)]
     clients += [Principal(Role.VIEWER, "evaluator"), Principal(Role.OPERATOR, "operator")]
     principals = list(dict.fromkeys([*servers, *clients]))
-    _open(root, keep=True, overwrite=False).make_authority(_NAME, days=_AUTHORITY_DAYS)
+    _open(root, keep=True, overwrite=False).make_authority(AUTHORITY_NAME, days=AUTHORITY_DAYS)
     renew = existing["renew"]
     folder = _open(root, keep=not renew, overwrite=renew)
     if renew and not hosts:
         servers = {x: (*own, *folder.hosts_of(str(x))) for x, own in servers.items()}
     redis_hosts = redis_hosts or folder.hosts_of("redis")
-    made = [str(x) for x in principals if folder.issue(x, servers.get(x, ()), days=days)]
+    issue = partial(folder.issue, days=days, run_id=run_id)
+    made = [str(x) for x in principals if issue(x, servers.get(x, ()))]
     made += ["redis"] if folder.issue_redis(redis_hosts, days=days) else []
     for role in {x.role for x in servers}:
         folder.make_denied_file(role)

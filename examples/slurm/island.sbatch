@@ -1,7 +1,7 @@
 #!/bin/bash
 # Runs each task of a job array as one island, whose learner id is JOB_NAME-INDEX:
 #
-#   DILOCO_ADDRESS=hub.example.org:50051 sbatch --job-name a --array 0-1 island.sbatch train.py --lr 3e-4
+#   DILOCO_JOIN_CODE=CODE sbatch --job-name a --array 0-1 island.sbatch train.py --lr 3e-4
 #
 # The arguments go to torchrun. Options of sbatch override those below, and DILOCO_* variables reach
 # your script. Submit from a folder that all nodes share. See docs/launching.md.
@@ -20,6 +20,7 @@
 #SBATCH --open-mode=append
 set -euo pipefail
 
+[[ -z ${DILOCO_JOIN_CODE:-} ]] || CERTS= # Each node gets a certificate, and keeps it in its run directory.
 : "${CERTS=certs}" "${MAX_FAILURES:=10}" "${MAX_RESTARTS:=200}"
 export DILOCO_STOP_TIMEOUT_S=${DILOCO_STOP_TIMEOUT_S:-240} # Less than the time in --signal.
 export DILOCO_LEARNER_ID=$SLURM_JOB_NAME-$SLURM_ARRAY_TASK_ID
@@ -27,7 +28,8 @@ say() { echo "$DILOCO_LEARNER_ID: $*" >&2; }
 refuse() { say "error: $*"; exit 64; }
 
 (($#)) || refuse "name your script, as in: sbatch island.sbatch train.py"
-[[ ${DILOCO_ADDRESS:-} ]] || refuse "set DILOCO_ADDRESS to the synchronizer's HOST:PORT"
+[[ ${DILOCO_JOIN_CODE:-}${DILOCO_ADDRESS:-} ]] ||
+    refuse "set DILOCO_JOIN_CODE, or with your own certificates set DILOCO_ADDRESS to HOST:PORT"
 hash diloco-learner torchrun || refuse "activate your Python environment before you submit"
 for name in MAX_FAILURES MAX_RESTARTS DILOCO_STOP_TIMEOUT_S; do
     [[ ${!name} =~ ^(0|[1-9][0-9]*)$ ]] || refuse "$name is '${!name}'; give a whole number"

@@ -208,6 +208,12 @@ class LearnerSettings(ClientSettings, LauncherSettings):
         "folder that identically started learners share; each locks one of its ids, so that a "
         "recreated container takes over from an earlier one",
     )
+    join_code: str = setting(
+        "",
+        "code from `diloco invite`, or a file with it; it provides the address, and a certificate "
+        "that is kept in the run directory and renewed",
+        secret=True,
+    )
     tls_pool: str = setting(
         "",
         "glob of folders that each hold tls.crt, tls.key and ca.crt; the learner locks a free "

@@ -47,7 +47,9 @@ from learner_client.launcher.verdict import judge
 
 logger = logging.getLogger(__name__)
 
-_CONSUMED: Final = ("command", "learner_id_file", "learner_id_pool", "min_nodes", "tls_pool")
+_CONSUMED: Final = (
+    "command", "join_code", "learner_id_file", "learner_id_pool", "min_nodes", "tls_pool",
+)  # fmt: skip
 """Settings that this process has acted on, and that the command must not act on again."""
 _KEPT_LINES: Final = 4000
 _MAX_LINE_BYTES: Final = 4096

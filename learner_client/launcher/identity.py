@@ -9,11 +9,15 @@ import os
 import re
 import secrets
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.files import storage_errors, write_file
-from decoupled_diloco.security.identity import Role, named_by
+from decoupled_diloco.rpc.enrollment import Enrollment
+from decoupled_diloco.security.authority import TLS_FILES, tls_settings
+from decoupled_diloco.security.codes import read_code
+from decoupled_diloco.security.identity import Role, check_name, named_by
+from learner_client.config.addresses import read_addresses
 from learner_client.config.settings import LearnerSettings
 from learner_client.launcher.attempt import Attempt
 
@@ -24,8 +28,6 @@ _JOURNALS: Final = f"learner-{'[0-9a-f]' * 2 * _RANDOM_BYTES}.jsonl"
 """The journals of generated ids. They name the learners that ran before the pool existed."""
 _NUM_NEW_IDS: Final = 3
 """A learner that starts at the same moment may lock a new folder before its creator does."""
-
-_FILES: Final = {"tls_cert": "tls.crt", "tls_key": "tls.key", "tls_ca": "ca.crt"}
 
 _taken: Final[list[int]] = []
 """Descriptors of the locked folders. They stay open, because closing one releases its lock."""
@@ -64,6 +66,27 @@ def identified(settings: LearnerSettings) -> LearnerSettings:
             path.parent.mkdir(parents=True, exist_ok=True)
         write_file(path, learner_id + "\n")
     return _checked(dataclasses.replace(settings, learner_id=learner_id), certified)
+
+
+def enrolled(settings: LearnerSettings, *, has_address: bool) -> LearnerSettings:
+    """Returns the settings with all that ``join_code`` provides; without one, as they are.
+
+    Args:
+        settings: with a learner id.
+        has_address: whether the user has given an address, which then replaces the code's.
+
+    Raises:
+        DilocoError: as `read_code` and `Enrollment.start`.
+    """
+    if not settings.join_code:
+        return settings
+    code = read_code(settings.join_code)
+    name = check_name(settings.learner_id)
+    addresses = read_addresses(settings.address if has_address else code.addresses)
+    enrollment = Enrollment(code, name, settings.run_dir.absolute() / "tls" / name, addresses)
+    files = enrollment.start(settings, timeout_s=settings.join_timeout_s)
+    run_id = settings.run_id or code.run_id
+    return dataclasses.replace(settings, address=",".join(addresses), run_id=run_id, **files)
 
 
 def _certified(settings: LearnerSettings) -> str | None:
@@ -116,12 +139,12 @@ def _read(path: Path) -> str:
 # locks one folder until its process ends.
 
 
-def new_id() -> str:
+def new_id(prefix: str = "learner") -> str:
     """Returns a random learner id."""
-    return f"learner-{secrets.token_hex(_RANDOM_BYTES)}"
+    return f"{prefix}-{secrets.token_hex(_RANDOM_BYTES)}"
 
 
-def take_id(pool: Path, run_dir: Path, site: str, kept: str) -> str:
+def take_id(pool: Path, run_dir: Path, site: str, kept: str, prefix: str = "learner") -> str:
     """Locks the most suitable free id, or a new one if all are in use, and returns it.
 
     Args:
@@ -129,6 +152,7 @@ def take_id(pool: Path, run_dir: Path, site: str, kept: str) -> str:
         run_dir: holds the journals of all learners that use the pool.
         site: the learner's site.
         kept: the id that this container had before; empty if it is new.
+        prefix: how a new id begins.
 
     Raises:
         DilocoError: DISK_FULL or STORAGE_FAILED.
@@ -149,10 +173,11 @@ def take_id(pool: Path, run_dir: Path, site: str, kept: str) -> str:
         pool.mkdir(parents=True, exist_ok=True)
         known = {x.name for x in pool.glob("[!.]*") if x.is_dir()}
         known |= {kept, *(x.stem for x in journals.glob(_JOURNALS))} - {""}
-        new = [new_id() for _ in range(_NUM_NEW_IDS)]
+        new = [new_id(prefix) for _ in range(_NUM_NEW_IDS)]
         for name in (*sorted(known, key=merit, reverse=True), *new):
             (pool / name).mkdir(exist_ok=True)
-            if take(pool / name):
+            # NFS shows other machines the lock of a file, but not that of a folder.
+            if take(pool / name) and take(pool / name / "lock", os.O_RDWR | os.O_CREAT):
                 write_file(pool / name / "site", site)
                 return name
     raise DilocoError(
@@ -180,7 +205,7 @@ def with_certificate(settings: LearnerSettings) -> LearnerSettings:
     """
     if not settings.tls_pool:
         return settings
-    given = [name for name in _FILES if getattr(settings, name) is not None]
+    given = [name for name in TLS_FILES if getattr(settings, name) is not None]
     if given or settings.learner_id:
         raise UsageError(
             Reason.CONFIG_CONFLICT,
@@ -195,12 +220,11 @@ def with_certificate(settings: LearnerSettings) -> LearnerSettings:
     folders = [Path(found) for found in sorted(glob.glob(settings.tls_pool), key=_by_number)]
     folders.sort(key=lambda folder: folder.name != before)
     for folder in folders:
-        if (folder / _FILES["tls_cert"]).exists() and take(folder):
+        if (folder / TLS_FILES["tls_cert"]).exists() and take(folder):
             if kept is not None and folder.name != before:
                 with storage_errors(kept, "removing"):
                     kept.unlink(missing_ok=True)
-            paths: dict[str, Any] = {name: folder / file for name, file in _FILES.items()}
-            return dataclasses.replace(settings, **paths)
+            return dataclasses.replace(settings, **tls_settings(folder))
     raise UsageError(
         Reason.CONFIG_INVALID,
         f"tls_pool {settings.tls_pool}: all of its {len(folders)} certificates are taken by other "
@@ -213,15 +237,15 @@ def _by_number(path: str) -> tuple[int, str]:
     return len(path), path
 
 
-def take(folder: Path) -> bool:
-    """Locks a folder. Returns False if it is locked, unreadable or was removed meanwhile."""
+def take(path: Path, flags: int = os.O_RDONLY | os.O_DIRECTORY) -> bool:
+    """Locks a folder or file. Returns False if it is locked, unreadable or just removed."""
     try:
-        descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+        descriptor = os.open(path, flags, 0o666)
     except OSError:
         return False
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        if os.path.samestat(os.fstat(descriptor), folder.stat()):
+        if os.path.samestat(os.fstat(descriptor), path.stat()):
             _taken.append(descriptor)
             return True
     except OSError:

@@ -88,7 +88,7 @@ def test_the_pages_on_faults_begin_with_the_experiment_of_the_readme():
 
 
 def test_the_tutorials_script_saves_the_same_model_on_both_learners(clone):
-    run_shell("".join(blocks(page("getting-started"), "sh")[:2]), clone)
+    run_shell(opening("getting-started"), clone)
     assert_complete(clone / "tour")
     first, second = (x.read_bytes() for x in clone.glob("tour/learner-*.safetensors"))
     assert first == second

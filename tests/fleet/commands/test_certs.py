@@ -196,6 +196,7 @@ def test_invalid_certificates_get_distinct_errors(issued: Path, tmp_path: Path) 
     [
         (("issue", "learner/a"), Reason.RUN_NOT_FOUND),
         (("issue", "learner"), Reason.CONFIG_INVALID),
+        (("issue", "code/a"), Reason.CONFIG_INVALID),
         (("issue", "root/a"), Reason.CONFIG_INVALID),
         (("issue", "learner/../operator"), Reason.CONFIG_INVALID),
         (("token", "learner/a b"), Reason.CONFIG_INVALID),

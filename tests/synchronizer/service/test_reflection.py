@@ -41,6 +41,7 @@ async def test_both_versions_list_and_describe_the_services(tmp_path):
             names = [service.name for service in listed.service]
             assert names == [
                 ADMIN,
+                "decoupled_diloco.v1.AuthorityService",
                 "decoupled_diloco.v1.ProbeService",
                 "decoupled_diloco.v1.ReplicationService",
                 "decoupled_diloco.v1.SynchronizerService",
