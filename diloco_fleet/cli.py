@@ -21,6 +21,8 @@ _SECTIONS: Final[Mapping[str, Mapping[str, str]]] = {
         "doctor": "Check whether this machine can take part in a fleet, without joining it.",
     },
     "Set up a fleet on several machines": {
+        "join": "Train on this machine as a learner of a run elsewhere.",
+        "invite": "Make or revoke a code with which machines join a run.",
         "init": "Write the files that run your script here, with Compose and on Kubernetes.",
         "plan": "Compare ways to divide chips into learners, and size the hub and the ranks.",
         "certs": "Create certificates and tokens for the processes of a fleet.",

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -14,6 +15,7 @@ import click
 
 from decoupled_diloco.config.flags import ADDRESSES
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.security.authority import OPERATOR_ADDRESS, tls_settings
 from decoupled_diloco.security.credentials import Security
 from diloco_fleet.admin import compose
 from diloco_fleet.admin.kubernetes.hub import copy_operator, forward_synchronizers
@@ -51,8 +53,8 @@ def target_options(command: F) -> F:
     run_dir = click.option(
         "--run-dir",
         type=click.Path(path_type=Path),
-        help="run directory [default: the newest running fleet in runs/, or else the "
-        "Compose project of this folder]",
+        help="run directory, or a hub's store [default: the newest running fleet in runs/, or else "
+        "store/, or the Compose project of this folder]",
     )
     address = click.option(
         "--address",
@@ -100,6 +102,10 @@ def open_target(flags: Mapping[str, Any]) -> Iterator[Target]:
         with open_in_cluster(flags) as target:
             yield target
         return
+    if address is None and (listed := _own_hub(flags["run_dir"])):
+        security = security_of({**flags, **tls_settings(listed.parent)}, is_run_dir=False)
+        yield Target(address=listed.read_text(errors="replace"), security=security)
+        return
     if containers := _in_compose(flags["run_dir"], address):
         fetch = partial(compose.copy_operator, next(iter(containers.values())))
         with or_operator(security_of(flags, is_run_dir=False), fetch) as security:
@@ -111,6 +117,15 @@ def open_target(flags: Mapping[str, Any]) -> Iterator[Target]:
     else:
         files = _find_files(flags["run_dir"])
         yield Target(address=read_fleet(files.fleet).address, security=security, files=files)
+
+
+def _own_hub(run_dir: Path | None) -> Path | None:
+    """Returns the operator's file of addresses, if the options mean the store of a hub."""
+    if run_dir is None:
+        with suppress(UsageError):
+            run_dir = _find_files(None).root
+    path = (run_dir or Path("store")) / OPERATOR_ADDRESS
+    return path if os.access(path, os.R_OK) else None
 
 
 def _in_compose(run_dir: Path | None, address: str | None) -> dict[str, str]:

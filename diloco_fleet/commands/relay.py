@@ -4,7 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import math
 import os
+from contextlib import ExitStack
+from dataclasses import replace
+from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Final
 
 import click
@@ -12,7 +17,9 @@ import click
 from decoupled_diloco import fault_points
 from decoupled_diloco.config.loading import click_options, load_settings
 from decoupled_diloco.errors import UsageError
+from decoupled_diloco.rpc.enrollment import Enrollment
 from decoupled_diloco.rpc.event_loop import loop_factory
+from decoupled_diloco.security.codes import read_code
 from decoupled_diloco.security.identity import check_site
 from decoupled_diloco.security.settings import SecuritySettings
 from decoupled_diloco.telemetry.logs import configure_logging
@@ -40,6 +47,11 @@ def _addresses(flag: str, text: str) -> tuple[str, ...]:
     required=True,
     help="host:port of the synchronizer, or several separated by commas",
 )
+@click.option(
+    "--join-code",
+    envvar="DILOCO_JOIN_CODE",
+    help="code from `diloco invite --relay SITE`, or a file with it, instead of TLS files",
+)
 @click.option("--run-id", default="", help="id of the run to serve [default: whichever is served]")
 @click.option("--address", help=f"host:port to listen on [default: {_DEFAULTS['address']}]")
 @click.option(
@@ -65,7 +77,9 @@ def _addresses(flag: str, text: str) -> tuple[str, ...]:
     ),
 )
 @click_options(SecuritySettings)
-def command(site: str, synchronizers: str, run_id: str, **flags: object) -> int:
+def command(
+    site: str, synchronizers: str, run_id: str, join_code: str | None, **flags: object
+) -> int:
     """Carry the payloads of one site's learners, until SIGTERM.
 
     The link between the site and the hub then carries each update once, and one sum in place of the
@@ -85,7 +99,12 @@ def command(site: str, synchronizers: str, run_id: str, **flags: object) -> int:
     )
     gc.freeze()
     check_site(site)
-    with asyncio.Runner(loop_factory=loop_factory()) as runner:
+    with ExitStack() as stack:
+        if join_code:
+            folder = Path(stack.enter_context(TemporaryDirectory(ignore_cleanup_errors=True)))
+            enrollment = Enrollment(read_code(join_code, relay=site), site, folder, addresses)
+            settings = replace(settings, **enrollment.start(settings, timeout_s=math.inf))
+        runner = stack.enter_context(asyncio.Runner(loop_factory=loop_factory()))
         return runner.run(
             serve_until_stopped(settings, run_relay(settings, site, addresses, run_id))
         )

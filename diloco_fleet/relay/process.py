@@ -23,6 +23,7 @@ from synchronizer_server.rpc.refusals import Refusals
 from synchronizer_server.runner import ThreadRunner
 from synchronizer_server.service.shard import RangeService
 from synchronizer_server.settings import ServerSettings
+from synchronizer_server.tasks import first_of
 
 logger = logging.getLogger(__name__)
 
@@ -60,7 +61,7 @@ async def run_relay(
         try:
             await ports.set_health(serving=True)
             logger.info("listening for the learners of site %s at %s", site, hello.advertise)
-            await relay.run()
+            await first_of(relay.run(), ports.authority.follow(synchronizers))
         finally:
             await ports.stop()
 

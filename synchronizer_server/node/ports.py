@@ -15,6 +15,7 @@ from decoupled_diloco.rpc.channel import Address, add_port, parse_address, serve
 from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.security.tokens import KnownTokens
 from decoupled_diloco.settings import RunSettings
+from decoupled_diloco.v1.admin_pb2_grpc import add_AuthorityServiceServicer_to_server
 from decoupled_diloco.v1.probe_pb2_grpc import add_ProbeServiceServicer_to_server
 from synchronizer_server.rpc.access import REFLECTION_RULES, RULES, SHARD_RULES
 from synchronizer_server.rpc.answers import Context
@@ -22,6 +23,7 @@ from synchronizer_server.rpc.deny_list import deny_list_of
 from synchronizer_server.rpc.guard import Guard, identify_by, require_own_caller
 from synchronizer_server.rpc.limits import PeerLimits, backlog_options
 from synchronizer_server.rpc.refusals import Refusals
+from synchronizer_server.service.authority import AuthorityService
 from synchronizer_server.service.health import BoundedHealth
 from synchronizer_server.service.probe import ProbeService
 from synchronizer_server.settings import ServerSettings
@@ -34,7 +36,11 @@ SERVICES: Final = (
     "decoupled_diloco.v1.ReplicationService",
 )
 """A synchronizer's own services. A health check may name one of them, or none."""
-COMMON_SERVICES: Final = ("decoupled_diloco.v1.ProbeService", "grpc.health.v1.Health")
+COMMON_SERVICES: Final = (
+    "decoupled_diloco.v1.AuthorityService",
+    "decoupled_diloco.v1.ProbeService",
+    "grpc.health.v1.Health",
+)
 """The services that `Ports` adds for every process."""
 STOP_GRACE_S: Final = 1.0
 CERTIFICATES_S: Final = 30.0
@@ -68,6 +74,7 @@ class Ports:
     Attributes:
         server: the main server, behind authentication and per-peer limits.
         port: its port.
+        authority: the service that knows the revoked codes.
 
     Raises:
         UsageError: as `add_port`.
@@ -85,10 +92,12 @@ class Ports:
         limits = PeerLimits(settings.peer_bounds(run.overlap), time.monotonic)
         tokens = None if settings.known_tokens is None else KnownTokens(settings.known_tokens)
         denied = deny_list_of(settings.denied_file, security.cert)
+        run_id = "" if is_shard else run.run_id
+        self.authority = AuthorityService(settings, security, run_id, denied)
         rules = SHARD_RULES if is_shard else RULES | REFLECTION_RULES
         is_private = not (security.is_tls or security.insecure)
         identify = self._require_owner if is_private else identify_by(tokens)
-        guard = Guard(identify, limits, refusals, denied, rules=rules)
+        guard = Guard(identify, limits, refusals, self.authority.check, rules=rules)
         options = server_options() + backlog_options(run.num_learners, run.overlap)
         self._file_limit = open_files.current_limit()
         self._max_connections = open_files.max_connections(self._file_limit)
@@ -97,6 +106,7 @@ class Ports:
         _accept_from_one_queue(self.server)
         probes = ProbeService(identify_by(tokens), refusals, is_shard=is_shard)
         add_ProbeServiceServicer_to_server(probes, self.server)
+        add_AuthorityServiceServicer_to_server(self.authority, self.server)
         self.port = add_port(self.server, settings.address, security, by_token=tokens is not None)
         self._address = Address(parse_address(settings.address).host, self.port)
         self._servers = [self.server]

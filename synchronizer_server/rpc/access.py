@@ -7,12 +7,13 @@ from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from decoupled_diloco.rpc.channel import MAX_MESSAGE_BYTES
-from decoupled_diloco.security.identity import STATUS_READERS, Identity, Role, relay_id
+from decoupled_diloco.security.identity import MEMBERS, STATUS_READERS, Identity, Role, relay_id
 from decoupled_diloco.v1 import buffers_pb2
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 
 _SYNCHRONIZER: Final = "/decoupled_diloco.v1.SynchronizerService/"
 _ADMIN: Final = "/decoupled_diloco.v1.AdminService/"
+_AUTHORITY: Final = "/decoupled_diloco.v1.AuthorityService/"
 _SHARD: Final = "/decoupled_diloco.v1.ShardService/"
 _REPLICATION: Final = "/decoupled_diloco.v1.ReplicationService/"
 
@@ -151,7 +152,7 @@ RULES: Final[dict[str, Rule]] = {
         begins=True,
     ),
     # Every role uses it to find the leader.
-    _ADMIN + "GetRun": Rule(roles=frozenset(Role), weight=HEAVY),
+    _ADMIN + "GetRun": Rule(roles=MEMBERS, weight=HEAVY),
     _ADMIN + "GetStatus": Rule(roles=STATUS_READERS, weight=HEAVY),
     _ADMIN + "SetQuorum": Rule(roles=OPERATORS, weight=HEAVY),
     _ADMIN + "DrainLearner": Rule(roles=OPERATORS, weight=HEAVY),
@@ -162,12 +163,17 @@ RULES: Final[dict[str, Rule]] = {
     _ADMIN + "RecordEvaluation": Rule(
         roles=OPERATORS | {Role.VIEWER}, viewer_prefix="evaluator", weight=HEAVY
     ),
+    # The service limits the name and role that each caller gets.
+    _AUTHORITY + "Enroll": Rule(roles=_LEARNERS | _RELAYS | {Role.CODE}, weight=HEAVY),
+    _AUTHORITY + "Invite": Rule(roles=OPERATORS, weight=HEAVY),
+    _AUTHORITY + "Revoke": Rule(roles=OPERATORS | _SYNCHRONIZERS, weight=HEAVY),
+    _AUTHORITY + "ListRevoked": Rule(roles=_RELAYS, weight=HEAVY),
     _REPLICATION + "Replicate": Rule(
         roles=_SYNCHRONIZERS, max_bytes=MAX_MESSAGE_BYTES, begins=True
     ),
     # Every role may measure its link. The service limits streams and bytes.
     "/decoupled_diloco.v1.ProbeService/Probe": Rule(
-        roles=frozenset(Role), weight=HEAVY, max_bytes=1024, is_bulk=True
+        roles=MEMBERS, weight=HEAVY, max_bytes=1024, is_bulk=True
     ),
     # The leader commands for every learner, whose calls it has already rate-limited.
     _SHARD + "Control": Rule(

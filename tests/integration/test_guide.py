@@ -104,11 +104,13 @@ def test_two_nodes_pass_the_check_of_an_island(clone):
 
 def test_two_sites_train_over_tls_and_the_model_is_exported(clone):
     """One site has two nodes, and the other is started as for a rehearsal."""
-    [by_hand] = on_free_ports(page("launching"))
-    hub, east, watch = (
+    export = "diloco export $HUB:50051 --out model"
+    by_hand, runbook, export = on_free_ports(page("launching"), page("operations"), export)
+    hub, east = (
         block_with(words, by_hand)
-        for words in ("diloco-synchronizer serve", "diloco-learner train", "diloco status")
+        for words in ("diloco-synchronizer serve", "diloco-learner train")
     )
+    watch = block_with("diloco status --address", runbook) + export
     issue, _, serve = hub.partition("\n")
     run_shell(issue, clone, HUB="localhost")
     rehearsal = re.search(r"`(PET_STANDALONE[^`]*)`", by_hand)[1]

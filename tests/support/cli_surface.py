@@ -36,17 +36,22 @@ SURFACE = {
     "status": "--run-dir --address --json --watch " + CLUSTER + SECURITY,
     "doctor": "--address --run-dir --role --device --model --embedding --step-seconds "
     "--probe-seconds --island --wait-seconds --json " + SECURITY,
-    "relay": "--site --synchronizer --run-id --address --advertise --health-address --known-tokens "
-    "--denied-file --max-peer-streams --peer-message-rate --threads --log-format " + SECURITY,
+    "relay": "--site --synchronizer --join-code --run-id --address --advertise --health-address "
+    "--known-tokens --denied-file --max-peer-streams --peer-message-rate --threads --log-format "
+    + SECURITY,
+    "join": "--run-dir --learner-id --checkpoints --integration --site --min-nodes --pace",
+    "invite": "--days --revoke --hub --relay --host --authority --run-id --run-dir --address "
+    + CLUSTER
+    + SECURITY,
     "snapshot": "--wait --timeout --run-dir --address " + CLUSTER + SECURITY,
     "quorum": "--run-dir --address " + CLUSTER + SECURITY,
     "drain": "--reason --run-dir --address " + CLUSTER + SECURITY,
     "rollback": "--reason --timeout --run-dir --address " + CLUSTER + SECURITY,
     "certs init": "--name --days --dir --keep --overwrite",
-    "certs issue": "--host --init --days --dir --keep --overwrite",
+    "certs issue": "--host --init --run-id --days --dir --keep --overwrite",
     "certs token": "--dir --keep --overwrite",
     "certs fleet": "--synchronizer --learners --relays --shards --host --redis-host --renew "
-    "--days --dir",
+    "--run-id --days --dir",
     "certs secrets": "--learners --dir",
     "promote": "--lost-hub --yes --timeout --run-dir --address " + SECURITY,
     "chaos list": "",

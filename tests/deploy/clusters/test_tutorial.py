@@ -22,7 +22,9 @@ from tests.support.programs import report_missing
 
 require_sandbox()
 
-STEPS = re.findall(r"(?s)```sh\n(.*?)```(?:\n\n```text\n(.*?)```)?", page("getting-started"))
+# test_joined_sites.py runs that section.
+PAGE = re.sub(r"(?s)## Three machines.*?(?=\n## )", "", page("getting-started"))
+STEPS = re.findall(r"(?s)```sh\n(.*?)```(?:\n\n```text\n(.*?)```)?", PAGE)
 """Each block of commands, and the output that the page shows below it."""
 
 # The kind cluster diloco-NAME is the test's cluster NAME, whose only node has the host name NAME-1.

@@ -94,13 +94,13 @@ def test_invalid_settings_give_a_one_line_error(
 @pytest.mark.parametrize(
     ("changes", "reason", "word"),
     [
-        ({"address": "0.0.0.0:0"}, Reason.CONFIG_CONFLICT, "--insecure"),
+        ({"address": "0.0.0.0:0", "peers": "127.0.0.1:1"}, Reason.CONFIG_CONFLICT, "--insecure"),
         ({"http_address": "0.0.0.0:0"}, Reason.CONFIG_CONFLICT, "--insecure"),
         ({"journal": Path("/dev/null/x")}, Reason.STORAGE_FAILED, "/dev/null/x"),
         ({"store": Path("/dev/null")}, Reason.STORAGE_FAILED, "/dev/null"),
         ({"redis": "redis://127.0.0.1:1"}, Reason.MEMBERSHIP_UNAVAILABLE, "127.0.0.1:1"),
     ],
-    ids=["not loopback", "page not on loopback", "journal", "store is a file", "no redis"],
+    ids=["peers without TLS", "page not on loopback", "journal", "store is a file", "no redis"],
 )
 def test_a_failed_start_exits_with_its_reason(
     tmp_path: Path, changes: dict[str, object], reason: Reason, word: str

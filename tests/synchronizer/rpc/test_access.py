@@ -25,7 +25,7 @@ from benchmarks.harness.polling import until
 from decoupled_diloco.errors import EXIT_INCOMPATIBLE, DilocoError, Reason
 from decoupled_diloco.protocol import PROTOCOL_VERSION
 from decoupled_diloco.rpc.channel import add_port, error_from_rpc, open_channel
-from decoupled_diloco.security.identity import Identity, Proof, Role, unauthenticated
+from decoupled_diloco.security.identity import MEMBERS, Identity, Proof, Role, unauthenticated
 from decoupled_diloco.v1 import admin_pb2, buffers_pb2
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from learner_client import Learner
@@ -46,7 +46,7 @@ from tests.support.synchronizer.fake_learner import (
     serving,
 )
 
-ROLES = [f"{role}/x" for role in Role]
+ROLES = [f"{role}/x" for role in sorted(MEMBERS)]
 
 
 def methods() -> Iterator[MethodDescriptor]:
@@ -82,10 +82,16 @@ def test_only_operators_change_a_run_and_only_learners_train():
     assert {frozenset(RULES[name].roles) for name in changing} == {frozenset({Role.OPERATOR})}
     for name, rule in RULES.items():
         is_reading = any(x in name for x in ("Watch", "/Fetch", "/Get", "Stripe", "Cut", "/Probe"))
+        is_reading |= name.endswith("/Enroll")  # It changes nothing in the run.
         if Role.LEARNER in rule.roles and not is_reading:
             sums = {Role.RELAY} if name.endswith("/Push") else set()
             assert rule.roles == {Role.LEARNER} | sums, name
     assert RULES["/decoupled_diloco.v1.ReplicationService/Replicate"].roles == {Role.SYNCHRONIZER}
+
+
+def test_a_code_can_only_be_exchanged_for_a_certificate():
+    allowed = [name for name, rule in RULES.items() if Role.CODE in rule.roles]
+    assert allowed == ["/decoupled_diloco.v1.AuthorityService/Enroll"]
 
 
 def test_a_synchronizer_gets_stripes_of_its_own_streams_and_no_parameters():
@@ -119,7 +125,7 @@ def naming(method: MethodDescriptor, learner_id: str) -> list[Message]:
 )
 def test_every_learner_id_is_checked_against_the_sender(name):
     messages = naming(METHODS[name], "somebody")
-    assert messages or name.endswith(("/GetRun", "/Probe", "/LendCut", "/GetSeedProgress"))
+    assert messages or name.endswith(("GetRun", "Probe", "LendCut", "GetSeedProgress", "Enroll"))
     assert all(RULES[name].learner_id_of(message) == "somebody" for message in messages)
 
 
@@ -144,7 +150,7 @@ async def answer_to(fleet: LoopbackLeader, caller: str, name: str) -> DilocoErro
         await channel.close()
 
 
-SERVED = [name for name in RULES if "Replication" not in name]
+SERVED = [name for name in RULES if "Replication" not in name and "Authority" not in name]
 
 
 @pytest.mark.asyncio
