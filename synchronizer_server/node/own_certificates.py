@@ -15,6 +15,7 @@ import dataclasses
 import ipaddress
 import logging
 import math
+import os
 import secrets
 import socket
 from collections.abc import Sequence
@@ -66,11 +67,7 @@ class OwnCertificates:
         self._run_id = run_id
         self._name = f"hub-{secrets.token_hex(4)}"  # Peers of one name would share their limits.
         self._issued_by: KeyPair | None = None
-        # An authority of its own would cut a process off from the others of its hub.
-        is_alone = bool(run_id) and not (given.peers or given.shards)
-        folder = (
-            given.store / "authority" if is_alone and given.needs_authority else given.authority
-        )
+        folder = _default_authority(given, run_id) if given.needs_authority else given.authority
         if folder is None:
             return
         if given.tls_cert or given.tls_key or given.tls_ca or given.insecure:
@@ -130,6 +127,20 @@ class OwnCertificates:
             write_file(folder / "tls.key", pair.key, mode=KEY_MODE)
             # A joining site finds the authority in this chain.
             write_file(folder / "tls.crt", pair.cert + authority.cert)
+
+
+def _default_authority(settings: ServerSettings, run_id: str) -> Path:
+    folder = settings.store / "authority"
+    is_alone = run_id and not (settings.peers or settings.shards)
+    if not (is_alone or os.path.exists(folder)):
+        raise UsageError(
+            Reason.CONFIG_CONFLICT,
+            "the processes of a hub need one authority, and this one has none; create it with "
+            "`diloco certs init`, or take that of a hub's store, and name a copy of its folder in "
+            "--authority everywhere. Otherwise give --tls-cert, --tls-key and --tls-ca, or "
+            "--insecure on a trusted network",
+        )
+    return folder
 
 
 def _machine_hosts() -> list[str]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 import pytest
@@ -15,14 +16,13 @@ pytestmark = pytest.mark.release
 SCRIPT = Path(__file__).with_name("train.py")
 SERVE = """diloco-synchronizer serve --address 0.0.0.0:50051 --num-learners 2 \
     --total-global-steps 200 --recipe fast --num-fragments 4 --sync-interval 8 \
-    --tls-cert certs/synchronizer/hub/tls.crt --tls-key certs/synchronizer/hub/tls.key \
-    --tls-ca certs/synchronizer/hub/ca.crt"""
+    --advertise node0:50051"""
 
 
 def submit(folder: Path, *arguments: str | Path, **variables: str) -> Job:
     small = ("--gpus-per-node=1", "--cpus-per-task=2", "--mem=2G")
     # Only the checkpoint that follows SIGTERM is ever written.
-    variables |= {"DILOCO_ADDRESS": "node0:50051", "DILOCO_CHECKPOINT_EVERY_S": "3600"}
+    variables |= {"DILOCO_CHECKPOINT_EVERY_S": "3600"}
     return Job(sbatch(folder, *small, *arguments, **variables) + "_0")
 
 
@@ -42,12 +42,13 @@ def wait_for_training(folder: Path, attempt: int) -> None:
 
 
 def test_two_islands_keep_their_state_through_a_requeue_and_a_time_limit(folder):
-    certs = "diloco certs fleet --synchronizer hub --host node0 --learners a=1 --learners b=1"
-    run(*certs.split(), cwd=folder)
     sbatch(folder, "--nodelist=node0", "--mem=2G", "--output=hub.log", "--wrap", SERVE)
+    log = folder / "hub.log"
+    printed = wait_for(lambda: log.exists() and re.search(r"diloco join (\S+) --", log.read_text()))
+    code = {"DILOCO_JOIN_CODE": printed[1]}
     # Island a never asks a peer, so its state shows whether both nodes saved their last step.
-    a = submit(folder, JOB_SCRIPT, SCRIPT, DILOCO_RECOVER="checkpoint")
-    b = submit(folder, "--job-name=b", "--nodes=1", "--nodelist=node1", JOB_SCRIPT, SCRIPT)
+    a = submit(folder, JOB_SCRIPT, SCRIPT, DILOCO_RECOVER="checkpoint", **code)
+    b = submit(folder, "--job-name=b", "--nodes=1", "--nodelist=node1", JOB_SCRIPT, SCRIPT, **code)
     wait_for_training(folder, 0)
 
     run("scontrol", "requeue", f"{a.id},{b.id}")
@@ -74,7 +75,12 @@ def test_two_islands_keep_their_state_through_a_requeue_and_a_time_limit(folder)
 
 def test_a_script_that_cannot_start_on_one_node_fails_the_job_without_a_requeue(folder):
     """Rank 0 then waits for its peer until the process group's timeout of 30 minutes."""
-    variables = {"CERTS": "", "DILOCO_INSECURE": "true", "DILOCO_STOP_TIMEOUT_S": "1"}
+    variables = {
+        "DILOCO_ADDRESS": "node0:50051",
+        "CERTS": "",
+        "DILOCO_INSECURE": "true",
+        "DILOCO_STOP_TIMEOUT_S": "1",
+    }
     job = submit(folder, JOB_SCRIPT, SCRIPT, "--break-rank-1", **variables)
     assert job.end() == ("FAILED", 64, 0)
     assert "a restart cannot help: ModuleNotFoundError" in (folder / "a-0.log").read_text()

@@ -33,11 +33,21 @@ def test_a_hub_beyond_loopback_makes_an_authority_once(tmp_path):
 
 @pytest.mark.parametrize(
     "changes",
-    [{}, {"address": "0.0.0.0:1", "insecure": True}, {"address": "0.0.0.0:1", "peers": "b:1"}],
+    [{}, {"address": "0.0.0.0:1", "insecure": True}],
 )
 def test_other_processes_make_none(tmp_path, changes):
     assert not opened(tmp_path, **changes).settings.security().is_tls
     assert not [*tmp_path.iterdir()]
+
+
+def test_a_hub_with_a_standby_makes_no_authority_but_keeps_the_one_that_it_has(tmp_path):
+    with raises(Reason.CONFIG_CONFLICT, "--authority"):
+        opened(tmp_path, address="0.0.0.0:1", peers="b:1")
+    alone = opened(tmp_path, address="0.0.0.0:1")
+    assert (
+        opened(tmp_path, address="0.0.0.0:1", peers="b:1").settings.authority
+        == alone.settings.authority
+    )
 
 
 def test_an_authority_excludes_other_credentials(tmp_path):
