@@ -102,7 +102,7 @@ def init_command(name: str, days: float, root: Path, keep: bool, overwrite: bool
 )  # fmt: skip
 @click.option("--init", "makes_authority", is_flag=True, help="create the CA if there is none")
 @_run_option
-@days_option(90.0)
+@days_option(math.inf)
 @_folder_options
 def issue_command(
     identities: tuple[str, ...],
@@ -169,7 +169,7 @@ def issue_command(
     "Redis reads only at startup",
 )  # fmt: skip
 @_run_option
-@days_option(90.0)
+@days_option(math.inf)
 @_dir_option
 def fleet_command(
     synchronizers: tuple[str, ...],

@@ -70,8 +70,8 @@ def command(code: str | None, command: tuple[str, ...], **flags: object) -> int:
     if not given or not command:
         raise click.UsageError("give a code and a command: diloco join CODE -- python train.py")
     parsed = read_code(given)
-    if code and not os.path.isfile(code):
-        _hide(code)
+    if code in sys.argv and not os.path.isfile(given):
+        _hide(given)
     folder = Path("joined", f"{parsed.run_id}-{parsed.fingerprint.hex()[:8]}")
     flags = {**flags, "join_code": given, "command": shlex.join(command)}
     names = {ENV_PREFIX + setting.name.upper() for setting in settings_of(LearnerSettings)}
@@ -132,6 +132,8 @@ class _Restarts:
         """Returns the exit code. Raises UsageError if the command never joins."""
         for number in (signal.SIGTERM, signal.SIGINT):
             signal.signal(number, self._on_signal)
+        if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN:  # nohup
+            signal.signal(signal.SIGHUP, self._on_signal)
         num_short_runs = 0
         failures: list[tuple[int, int]] = []
         while True:

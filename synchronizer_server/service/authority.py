@@ -129,6 +129,8 @@ class AuthorityService(rpc.AuthorityServiceServicer):
     @unary
     async def Revoke(self, request: pb.RevokeRequest) -> pb.RevokeResponse:
         """Revokes codes, and passes that on unless it is a peer's reminder."""
+        if not request.is_reminder:
+            self._signer()  # Without one, no code has ever been accepted here.
         await self._add(map(code_id, request.code_ids))
         return pb.RevokeResponse(unreached=[] if request.is_reminder else await self._tell_all())
 
@@ -164,7 +166,8 @@ class AuthorityService(rpc.AuthorityServiceServicer):
             why = f"the certificate of {peer} came from no code; renew it with `diloco certs issue`"
             raise DilocoError(Reason.PERMISSION_DENIED, why, identity=peer)
         role, name = _granted(peer, request.name)
-        certificate = certify(
+        certificate = await asyncio.to_thread(
+            certify,
             signer,
             _key_of(request.signing_request),
             role,
@@ -241,5 +244,5 @@ def _key_of(signing_request: bytes) -> ec.EllipticCurvePublicKey:
 def _read_ids(path: Path | None) -> frozenset[str]:
     if path is not None:
         with storage_errors(path, "reading"), contextlib.suppress(FileNotFoundError):
-            return frozenset(map(code_id, path.read_text(errors="replace").split()))
+            return frozenset(path.read_text(errors="replace").split())
     return frozenset()

@@ -380,3 +380,18 @@ def test_secrets_are_refused_for_missing_certificates_and_beyond_the_size_limit(
     ):
         with pytest.raises(UsageError, match=remedy):
             CliRunner().invoke(command, ["secrets", folder, *flags], catch_exceptions=False)
+
+
+def test_a_certificate_lasts_as_long_as_its_authority_and_keeps_its_run(tmp_path) -> None:
+    def issued(*options: str):
+        assert (
+            certs("issue", "learner/a", "--init", "--dir", str(tmp_path), *options).exit_code == 0
+        )
+        return load_certificate((tmp_path / "learner/a/tls.crt").read_bytes(), "tls.crt")
+
+    first = issued()
+    authority = load_certificate((tmp_path / "authority/ca.crt").read_bytes(), "ca.crt")
+    assert (first.not_after, first.scope.run) == (authority.not_after, "")
+    assert issued("--keep", "--run-id", "mine").scope.run == "mine"
+    (tmp_path / "learner/a/tls.key").unlink()
+    assert issued("--keep").scope.run == "mine"
