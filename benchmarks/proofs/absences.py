@@ -1,6 +1,7 @@
 """Measures what a site's absence does to the model, if its work is kept or overwritten.
 
 One of four sites trains on while it is cut off. Its data is like the others', or its own.
+The fleet that overwrites also merges and weighs as release 0.8.0 did.
 benchmarks/README.md describes the method. It needs a C compiler.
 """
 
@@ -10,13 +11,14 @@ import copy
 import multiprocessing
 import sys
 import tempfile
-from collections.abc import Container
+from collections.abc import Container, Mapping
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import replace
 from functools import partial
+from itertools import product
 from pathlib import Path
 from statistics import fmean
-from typing import Final
+from typing import Final, NamedTuple
 
 import click
 import torch
@@ -51,78 +53,87 @@ ABSENCES: Final[dict[str, Container[int]]] = {
 }
 """The syncs that the site misses."""
 
+_AS_RELEASED: Final = {"merge": "rda", "weighting": "paper"}
+_BOTH: Final = (False, True)
 _SITE: Final = "learner-0"
 _HELD_OUT_TOKENS: Final = 32_768
 
 
-def _untrained(data: Path, seed: int, *, has_own_data: bool) -> LockstepFleet:
-    run = RunSettings.from_recipe(FAST, num_learners=NUM_SITES)
+class Case(NamedTuple):
+    """One fleet. Without an ``absence``, it is undisturbed."""
+
+    has_own_data: bool
+    seed: int
+    absence: str | None = None
+    keeps_work: bool = True
+
+
+def _untrained(data: Path, case: Case) -> LockstepFleet:
+    changes = {} if case.keeps_work else _AS_RELEASED
+    run = RunSettings.from_recipe(FAST, num_learners=NUM_SITES, **changes)
     run = replace(run, total_global_steps=NUM_SYNCS * run.num_fragments)
     trainer = TrainSettings(
-        preset=DENSE, sequence_length=SEQUENCE_LENGTH, batch_size=8, num_shards=NUM_SITES, seed=seed
+        preset=DENSE,
+        sequence_length=SEQUENCE_LENGTH,
+        batch_size=8,
+        num_shards=NUM_SITES,
+        seed=case.seed,
     )
     corpus = open_corpus(data)
     config = config_for(trainer, corpus.info)
     fleet = LockstepFleet(Setup(run=run, trainer=trainer, corpus=corpus, config=config), DELAY)
-    if has_own_data:
+    fleet.keeps_work = case.keeps_work
+    if case.has_own_data:
         fleet.members[_SITE].site = copy.deepcopy(HEALTHY["prose"])
     return fleet
 
 
-def _final_loss(fleet: LockstepFleet, missed: Container[int], *, has_own_data: bool) -> float:
+def measure(data: Path, case: Case) -> float:
     """Trains to the end, and returns the loss on the sites' mixture, in nats per byte."""
+    torch.set_num_threads(1)
+    fleet = _untrained(data, case)
+    missed = ABSENCES[case.absence] if case.absence else ()
     for sync in range(NUM_SYNCS):
         fleet.connect(_SITE, is_connected=sync not in missed)
         fleet.run_rounds(len(fleet.states))
     losses = [fleet.held_out_loss(_HELD_OUT_TOKENS)] * NUM_SITES
-    if has_own_data:
+    if case.has_own_data:
         sizes = {"sequence_length": SEQUENCE_LENGTH, "max_tokens": _HELD_OUT_TOKENS}
         losses[0] = evaluate(fleet.published_model(), text_of("prose"), **sizes).loss
     return fmean(losses)
 
 
-def measure(data: Path, has_own_data: bool, seed: int) -> dict[str, tuple[float, float]]:
-    """Returns the loss over an undisturbed fleet's, if the work is overwritten and if kept."""
-    torch.set_num_threads(1)
+def _line(has_own_data: bool, absence: str, losses: Mapping[Case, float]) -> dict[str, str]:
+    def ratio(seed: int, *, keeps_work: bool) -> float:
+        undisturbed = losses[Case(has_own_data, seed)]
+        return losses[Case(has_own_data, seed, absence, keeps_work)] / undisturbed
 
-    def loss(missed: Container[int], *, keeps_work: bool = True) -> float:
-        fleet = _untrained(data, seed, has_own_data=has_own_data)
-        fleet.keeps_work = keeps_work
-        return _final_loss(fleet, missed, has_own_data=has_own_data)
-
-    best = loss(())
-    return {
-        name: (loss(missed, keeps_work=False) / best, loss(missed) / best)
-        for name, missed in ABSENCES.items()
-    }
-
-
-def _line(data: str, absence: str, ratios: list[tuple[float, float]]) -> dict[str, str]:
-    overwritten, kept = zip(*ratios, strict=True)
+    overwritten = [ratio(seed, keeps_work=False) for seed in SEEDS]
+    kept = [ratio(seed, keeps_work=True) for seed in SEEDS]
     worse = fmean(kept) / fmean(overwritten) - 1
     holds = worse <= MAX_WORSE and (absence != SLOW or fmean(kept) - 1 <= MAX_SLOW_COST)
     return {
-        "data": data,
+        "data": "its own" if has_own_data else "alike",
         "absence": absence,
-        "overwritten, %": " ".join(f"{100 * (ratio - 1):+.2f}" for ratio in overwritten),
-        "kept, %": " ".join(f"{100 * (ratio - 1):+.2f}" for ratio in kept),
+        "overwritten, %": " ".join(f"{100 * (x - 1):+.2f}" for x in overwritten),
+        "kept, %": " ".join(f"{100 * (x - 1):+.2f}" for x in kept),
         "kept over overwritten, %": f"{100 * worse:+.2f}",
         "verdict": "holds" if holds else "FAILS",
     }
 
 
 @click.command(help=__doc__)
-@click.option("--jobs", type=click.IntRange(min=1), default=2, help="seeds at once  [default: 2]")
+@click.option("--jobs", type=click.IntRange(min=1), default=2, help="runs at once  [default: 2]")
 def main(jobs: int) -> None:
-    lines = []
+    cases = [Case(*x) for x in product(_BOTH, SEEDS)]
+    cases += [Case(*x) for x in product(_BOTH, SEEDS, ABSENCES, _BOTH)]
     with (
         tempfile.TemporaryDirectory(prefix="absences-") as scratch,
         ProcessPoolExecutor(jobs, mp_context=multiprocessing.get_context("spawn")) as pool,
     ):
         data = write_corpora(Path(scratch), ())[DENSE].folder
-        for kind in ("alike", "its own"):
-            found = list(pool.map(partial(measure, data, kind != "alike"), SEEDS))
-            lines += [_line(kind, name, [seed[name] for seed in found]) for name in ABSENCES]
+        losses = dict(zip(cases, pool.map(partial(measure, data), cases), strict=True))
+    lines = [_line(*x, losses) for x in product(_BOTH, ABSENCES)]
     print(
         f"The final loss of {DENSE} above an undisturbed fleet's, one figure per seed.\n"
         f"Checked, on the seeds' mean: keeping is at most {MAX_WORSE:.1%} worse than overwriting, "

@@ -9,7 +9,7 @@ from concurrent.futures import Executor
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 from unittest.mock import patch
 
 import numpy as np
@@ -23,8 +23,7 @@ from benchmarks.paper.training import SEQUENCE_LENGTH
 from benchmarks.quality.corpora import torch_files, write_text
 from benchmarks.quality.optimizers import SEEDS
 from benchmarks.quality.runs import DENSE
-from decoupled_diloco.outer_registry import load_optimizer
-from decoupled_diloco.recipes import CLASSIC
+from decoupled_diloco.recipes import FAST
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1.trace_pb2 import TraceEntry
 from diloco_fleet.planning.model import FleetModel
@@ -45,11 +44,7 @@ from synchronizer_server.tape.synthetic import SyntheticTape
 MAIN = "main"
 OTHER = "other"
 ONE_JOB: Final = "one AdamW job"
-_INNER: Final[dict[str, dict[str, Any]]] = {
-    "isoloco": {"learning_rate": 0.007, "beta1": 0.8},
-    ONE_JOB: {"learning_rate": 0.01, "beta1": 0.9},
-}
-_RUN: Final = RunSettings.from_recipe(CLASSIC, num_fragments=20)  # The model has no more tensors.
+_RUN: Final = RunSettings.from_recipe(FAST)
 _HELD_OUT_TOKENS: Final = 1 << 16
 
 
@@ -64,21 +59,22 @@ LARGE: Final = Site(((MAIN, 24),))
 SLOW: Final = LARGE._replace(slowdown=3)
 SMALL: Final = Site(((MAIN, 8),))
 FOREIGN: Final = Site(((OTHER, 8),))
+SLOW_FOREIGN: Final = Site(((OTHER, 24),), slowdown=3)
 
 
 @dataclass(frozen=True, slots=True)
 class SiteRun:
-    """A run of ``steps`` inner steps of the large site. ``outer`` is an optimizer or `ONE_JOB`."""
+    """A run of ``steps`` inner steps of the large site. ``merge`` is a method or `ONE_JOB`."""
 
     sites: tuple[Site, ...]
-    outer: str
-    weighting: str = "paper"
+    merge: str = _RUN.merge
+    weighting: str = _RUN.weighting
     steps: int = 1200
     seed: int = 0
 
 
 class Losses(NamedTuple):
-    """Held-out nats per byte: on the texts in the shares of the batches, and on each text."""
+    """Held-out nats per byte: on the texts in the shares of their tokens, and on each text."""
 
     mixture: float
     by_text: dict[str, float]
@@ -122,13 +118,12 @@ def record(run: SiteRun, path: Path) -> int:
         own = replace(model, batch_size=size, step=site.slowdown * model.step)
         return make_timeline(own, index, count)
 
-    values: dict[str, Any] = {"outer_optimizer": run.outer, "weighting": run.weighting}
-    values |= load_optimizer(run.outer).defaults
+    settings = replace(_RUN, num_learners=len(run.sites), merge=run.merge, weighting=run.weighting)
     fleet = FleetModel(params=2e9, mtbi=math.inf, sequence_length=SEQUENCE_LENGTH, seed=run.seed)
     fleet = replace(fleet, duration=run.steps * fleet.step)
     tape = SyntheticTape()
     with patch("diloco_fleet.planning.simulate.make_timeline", timeline_of):
-        outcome = simulate(fleet, replace(_RUN, num_learners=len(run.sites), **values), tape=tape)
+        outcome = simulate(fleet, settings, tape=tape)
     tape.write(path)
     return outcome.merging.num_rounds
 
@@ -137,17 +132,17 @@ def _setup(run: SiteRun, corpus: Corpus, num_rounds: int) -> Setup:
     trainer = TrainSettings(
         preset=DENSE,
         sequence_length=SEQUENCE_LENGTH,
+        learning_rate=0.01,
         warmup_steps=num_rounds // 20,
         total_global_steps=num_rounds,
         seed=run.seed,
-        **_INNER[run.outer],
     )
     config = config_for(trainer, corpus.info)
     return Setup(run=_RUN, trainer=trainer, corpus=corpus, config=config)
 
 
 def _trained_model(run: SiteRun, corpora: Mapping[str, Corpus]) -> Model:
-    if run.outer == ONE_JOB:
+    if run.merge == ONE_JOB:
         setup = _setup(run, corpora[MAIN], run.steps)
         trainee = SiteTrainee(setup, run, corpora)
         for step in range(run.steps):
@@ -172,7 +167,8 @@ def perform(run: SiteRun, folders: Mapping[str, Path]) -> Losses:
         max_tokens=_HELD_OUT_TOKENS,
         batch_size=128,
     )
-    names, sizes = zip(*(part for site in run.sites for part in site.batch), strict=True)
+    parts = ((name, size / site.slowdown) for site in run.sites for name, size in site.batch)
+    names, sizes = zip(*parts, strict=True)
     by_text = {name: measure(corpora[name].held_out).loss for name in set(names)}
     return Losses(float(np.average([by_text[x] for x in names], weights=sizes)), by_text)
 
@@ -180,19 +176,24 @@ def perform(run: SiteRun, folders: Mapping[str, Path]) -> Losses:
 def comparisons() -> dict[str, list[tuple[str, SiteRun, SiteRun]]]:
     """Returns the lines of each table: a name, a run, and the run that it is compared with."""
     job = SiteRun((Site(LARGE.batch + FOREIGN.batch),), ONE_JOB)
-    alone = SiteRun((LARGE,), "isoloco", steps=2400)
+    alone = SiteRun((LARGE,), steps=2400)
     different = [("both texts in one batch", job, job)]
     added = [
         ("none", alone, alone),
         ("a third of the speed", replace(alone, sites=(LARGE, SLOW)), alone),
+        ("a third of the batch", replace(alone, sites=(LARGE, SMALL)), alone),
     ]
-    for weighting in ("paper", "tokens"):
-        name = f"a third of the batch, `weighting = {weighting}`"
-        added.append((name, replace(alone, sites=(LARGE, SMALL), weighting=weighting), alone))
-        different.append((name, SiteRun((LARGE, FOREIGN), "isoloco", weighting), job))
+    for name, site in {
+        "a third of the batch": FOREIGN,
+        "a third of the speed": SLOW_FOREIGN,
+    }.items():
+        different.append((name, SiteRun((LARGE, site)), job))
+        different.append(
+            (f"{name}, `weighting = paper`", SiteRun((LARGE, site), "rda", "paper"), job)
+        )
     return {
-        "The same text, 100 syncs, against the large site alone": added,
-        "Another text in the second site, 50 syncs, against one job on the mixture": different,
+        "The same text, 200 syncs, against the large site alone": added,
+        "Another text in the second site, 100 syncs, against one job on the mixture": different,
     }
 
 
@@ -201,7 +202,7 @@ def _row(name: str, run: SiteRun, against: SiteRun, results: Mapping[SiteRun, Lo
     gaps = [100 * (a.mixture / b.mixture - 1) for a, b in zip(ours, theirs, strict=True)]
     other = [x.by_text[OTHER] for x in ours if OTHER in x.by_text]
     return [
-        run.outer,
+        run.merge,
         name,
         spread((x.mixture for x in ours), 3),
         "-" if run == against else spread(gaps, 2),
@@ -228,7 +229,7 @@ def measure_sites(main: Corpus, scratch: Path, pool: Executor) -> str:
         "# Quality, sites form",
         f"Held-out nats per byte at equal time; mean and standard deviation over seeds {seeds}.",
     ]
-    header = ("outer", "second site", "loss", "% above", "by seed", "loss on the other text")
+    header = ("merge", "second site", "loss", "% above", "by seed", "loss on the other text")
     for title, lines in tables.items():
         rows = [_row(*line, results) for line in lines]
         parts += [f"## {title}", markdown_table(header[: len(rows[0])], rows).strip()]

@@ -236,7 +236,7 @@ def test_each_variant_that_is_tried_changes_the_model_and_not_its_tokens(tmp_pat
 
 @pytest.mark.parametrize(("weighting", "share"), [("paper", 0.1), ("tokens", 0.25)])
 def test_the_tape_of_unequal_sites_has_their_weights(tmp_path, weighting, share):
-    record(SiteRun((LARGE, SMALL), "nesterov", weighting, steps=72), tmp_path / "sites.tape")
+    record(SiteRun((LARGE, SMALL), weighting=weighting, steps=72), tmp_path / "sites.tape")
     pushes = [push for x in Tape(tmp_path / "sites.tape") for push in x.round.contributions]
     small = sum(x.weight for x in pushes if x.learner_id.endswith("1"))
     assert small / sum(x.weight for x in pushes) == pytest.approx(share, rel=0.1)
