@@ -1,7 +1,8 @@
 /* The large products of fused_step.c in bf16: both factors are rounded, and the sums are fp32.
  *
  * The factors are packed into the tiles of Intel's AMX, which is several times as fast as fp32.
- * Other processors multiply the same tiles with vectors, which is slower than fp32. */
+ * Other processors multiply the same tiles with vectors. Without AVX-512's instruction for bf16,
+ * that is slower than fp32. */
 
 _Static_assert(VOCAB % 32 == 0, "products take tiles in pairs");
 
@@ -38,17 +39,31 @@ INLINE void pack(Factor f, Tile *tiles) {
     }
 }
 
-/* Multiplies two strips of a with two strips of b. */
+/* Adds to each lane the products of its two pairs. */
+#ifdef __AVX512BF16__
+#include <immintrin.h>
+
+INLINE Vec add_products(Vec sum, Pairs left, Pairs right) {
+    return _mm512_dpbf16_ps(sum, (__m512bh)left, (__m512bh)right);
+}
+#else
+INLINE Vec add_products(Vec sum, Pairs left, Pairs right) {
+    return sum + ((Vec)(left << 16) * (Vec)(right << 16) +
+                  (Vec)(left & 0xffff0000) * (Vec)(right & 0xffff0000));
+}
+#endif
+
+/* Multiplies two strips of a with two strips of b. The rows of a tile are summed side by side, so
+ * that no addition waits for the previous one. */
 static void block_with_vectors(const Tile *a, const Tile *b, int depth, Result y) {
-    EACH(r, 2) EACH(c, 2) EACH(i, T) {
-        Vec *out = y.at + r * y.by_row + c * y.by_column + i * y.by_vector, sum = {0};
-        EACH(k, depth) EACH(t, T) {
-            Pairs left = (Pairs){0} + a[r * depth + k][i][t], right = b[c * depth + k][t];
-            sum += (Vec)(left << 16) * (Vec)(right << 16) +
-                   (Vec)(left & 0xffff0000) * (Vec)(right & 0xffff0000);
+    EACH(r, 2) EACH(c, 2) {
+        Vec *out = y.at + r * y.by_row + c * y.by_column, sums[T] = {0};
+        EACH(k, depth) EACH(t, T) UNROLLED(i, T) {
+            Pairs left = (Pairs){0} + a[r * depth + k][i][t];
+            sums[i] = add_products(sums[i], left, b[c * depth + k][t]);
         }
-        if (y.adds) sum += *out;
-        *out = sum;
+        if (y.adds) UNROLLED(i, T) sums[i] += out[i * y.by_vector];
+        UNROLLED(i, T) out[i * y.by_vector] = sums[i];
     }
 }
 

@@ -89,8 +89,8 @@ def test_the_fused_step_is_that_of_the_shipped_trainer(corpus, model, optimizer,
         assert (fused - shipped).norm() < 1e-3 * shipped.norm()
 
 
-@pytest.mark.parametrize("has_amx", [True, False], ids=["native", "without AMX"])
-def test_a_step_in_bf16_differs_from_fp32_only_by_rounding(corpus, has_amx, monkeypatch):
+@pytest.mark.parametrize("is_native", [True, False], ids=["native", "portable"])
+def test_a_step_in_bf16_differs_from_fp32_only_by_rounding(corpus, is_native, monkeypatch):
     def gradient_and_move(precision):
         inner = (("inner_optimizer", "muon"), ("precision", precision))
         trial = replace(SHORT, model=UNTIED_SMALL, inner=inner, batch=608)
@@ -101,8 +101,8 @@ def test_a_step_in_bf16_differs_from_fp32_only_by_rounding(corpus, has_amx, monk
         return torch.tensor(gradient), trainee.weights - before
 
     exact = gradient_and_move("fp32")
-    if not has_amx:
-        flags = (*fused_step._TARGET_FLAGS, "-U__AMX_BF16__")
+    if not is_native:
+        flags = (*fused_step._TARGET_FLAGS, "-U__AMX_BF16__", "-U__AVX512BF16__")
         monkeypatch.setattr(fused_step, "_TARGET_FLAGS", flags)
         monkeypatch.setattr(fused_step, "_compiled", fused_step._compiled.__wrapped__)
     # Muon enlarges the gradient's weak directions, and the rounding errors in them.
