@@ -70,6 +70,12 @@ _FLEET: Final = FleetModel(chips=1.2e6, params=2e9, mtbi=math.inf)
 _RUN: Final = RunSettings.from_recipe(CLASSIC, num_learners=8, num_fragments=12, sync_interval=12)
 
 
+def merging_of(recipe: str) -> dict[str, str]:
+    """Returns how a recipe merges. `RECIPES` lists that only where it is not the default."""
+    run = RunSettings.from_recipe(recipe)
+    return {"merge": run.merge, "weighting": run.weighting}
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Trial:
     """Everything that decides a training run, but for the text.

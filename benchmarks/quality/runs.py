@@ -26,6 +26,7 @@ from benchmarks.paper.training import (
     Trained,
     Trial,
     Weights,
+    merging_of,
     settings_for,
     train,
     train_data_parallel,
@@ -34,6 +35,7 @@ from benchmarks.paper.training import (
 from benchmarks.quality import narrow_tasks, scripts
 from decoupled_diloco.config.spellings import TIME
 from decoupled_diloco.files import write_file
+from decoupled_diloco.recipes import CLASSIC
 from diloco_fleet.report.records import read_metrics
 from diloco_fleet.run_files import SYNCHRONIZER, RunFiles
 from learner_client.train.corpus import Corpus, open_corpus
@@ -152,6 +154,8 @@ class Run:
     def trial(self) -> Trial:
         """The same in the terms of the paper's experiments."""
         usual = {"num_learners": self.learners or 1, "sync_interval": H, "num_fragments": H}
+        changes = dict(self.changes)
+        merging = merging_of(str(changes.get("recipe", CLASSIC)))
         trial = Trial(
             model=_TRIAL_MODELS.get(self.model, self.model),
             steps=self.steps,
@@ -166,7 +170,7 @@ class Run:
             residual_decay=0.5 if self.halves_residual else 1.0,
             band=self.band,
             seed=self.seed,
-        ).with_run(**usual | dict(self.changes))
+        ).with_run(**usual | merging | changes)
         if self.crashes:
             every, down = (x * trial.fleet.step for x in (self.learners * KILL_EVERY, DOWN_FOR))
             trial = trial.with_fleet(crash_every=every, restart=down)

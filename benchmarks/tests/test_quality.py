@@ -22,6 +22,8 @@ from benchmarks.quality.runs import DENSE, MOE, VISION, Ledger, Run, perform
 from benchmarks.quality.search import value_of
 from benchmarks.quality.sites import LARGE, SMALL, SiteRun, record
 from benchmarks.quality.studies import STUDIES
+from decoupled_diloco.recipes import RECIPES
+from decoupled_diloco.settings import RunSettings
 from learner_client.train.image_corpus import write_corpus_for
 from synchronizer_server.tape.reader import Tape
 
@@ -232,6 +234,13 @@ def test_each_variant_that_is_tried_changes_the_model_and_not_its_tokens(tmp_pat
     found = [perform(replace(run, **x), data) for x in variants]
     assert len({x.loss for x in found}) == len(variants)
     assert {x.num_tokens for x in found} == {14 * 32}
+
+
+@pytest.mark.parametrize("recipe", RECIPES)
+def test_a_run_that_names_a_recipe_has_all_of_its_settings(recipe):
+    values = {"recipe": recipe, **RECIPES[recipe]}
+    run = Run(model=DENSE, steps=24, batch=512, learners=2, changes=tuple(values.items()))
+    assert run.trial().run == RunSettings.from_recipe(recipe, num_learners=2)
 
 
 @pytest.mark.parametrize(("weighting", "share"), [("paper", 0.1), ("tokens", 0.25)])

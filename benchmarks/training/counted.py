@@ -11,6 +11,7 @@ from torch import Tensor, nn
 
 from benchmarks.harness.lockstep_fleet import LockstepFleet
 from benchmarks.paper.fused_step import FusedTrainee
+from benchmarks.paper.training import merging_of
 from benchmarks.training.model import Replica
 from benchmarks.training.outer import fragments_of, outer_optimizer
 from benchmarks.training.plan import OURS, STREAMING, Row
@@ -51,7 +52,8 @@ def _lockstep(row: Row, data: Path) -> Tensor:
     num_steps = len(_times(row))
     setup = replace(row, budget=num_steps).setup(data, row.batch(0))
     given = {"recipe": FAST} | row.run_settings
-    run = replace(setup.run, **{**RECIPES[given["recipe"]], **given})
+    recipe = given["recipe"]
+    run = replace(setup.run, **{**merging_of(recipe), **RECIPES[recipe], **given})
     fleet = _TimedFleet(replace(setup, run=run), delay=_DELAYS[row.num_learners])
     while fleet.local_step < num_steps:
         fleet.run_rounds(1)
