@@ -161,8 +161,7 @@ class AuthorityService(rpc.AuthorityServiceServicer):
         signer = self._signer()
         facts = context.auth_context()
         peer = identify(facts, ())
-        assert peer is not None, "a process with an authority requires certificates"
-        if not peer.scope.code:
+        if peer is None or not peer.scope.code:
             why = f"the certificate of {peer} came from no code; renew it with `diloco certs issue`"
             raise DilocoError(Reason.PERMISSION_DENIED, why, identity=peer)
         role, name = _granted(peer, request.name)

@@ -38,6 +38,7 @@ MOST_MESSAGES = 30_000
 
 DEEP = {
     "Push": {"OK", "RESUME", "OVERSIZED", "CODEC_MISMATCH", "OFFSET_MISMATCH", "ALREADY_MERGED"},
+    "Enroll": {"OK", "PERMISSION_DENIED"},
     "Probe": {"OK", "OVERSIZED"},
     "Replicate": {"OK", "BAD_CLAIM"},
 }

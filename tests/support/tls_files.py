@@ -19,7 +19,7 @@ from cryptography.x509.oid import ExtensionOID
 
 from decoupled_diloco.security.certificates import KeyPair, issue, new_authority
 from decoupled_diloco.security.credentials import Security
-from decoupled_diloco.security.identity import Role
+from decoupled_diloco.security.identity import UNLIMITED, Role, Scope
 from decoupled_diloco.security.tokens import new_token, table_line
 from learner_client.config.settings import LearnerSettings
 
@@ -44,11 +44,12 @@ class Authority:
         days: float = 5.0,
         is_expired: bool = False,
         is_nameless: bool = False,
+        scope: Scope = UNLIMITED,
     ) -> KeyPair:
         """A certificate and its key; a nameless one has no role."""
         now = self._now - datetime.timedelta(days=10 if is_expired else 0)
         hosts = hosts if role.is_server else ()
-        pair = issue(self._pair, role, name, hosts=hosts, now=now, days=days)
+        pair = issue(self._pair, role, name, hosts=hosts, now=now, days=days, scope=scope)
         return self._nameless(pair) if is_nameless else pair
 
     def _nameless(self, pair: KeyPair) -> KeyPair:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from functools import partial
 from typing import Final
 
 import numpy as np
@@ -50,12 +51,7 @@ def check_round(
         return
     is_rda = method == "rda"
     sizes = [len(merged)] if method == "average" else sizes
-    starts = np.cumsum([0, *sizes[:-1]]).tolist()
-
-    def norms(vector: Floats | Doubles) -> Doubles:
-        """Returns the norm of each element's unit, fp64 [n]."""
-        squares = np.add.reduceat(np.square(vector, dtype=np.float64), starts)
-        return np.repeat(np.sqrt(squares), sizes)
+    norms = partial(_unit_norms, sizes=sizes)
 
     def means(some: Sequence[Weighted]) -> tuple[Doubles, Doubles]:
         """Returns the mean vector, of directions for RDA, and the mean of the norms."""
@@ -91,6 +87,13 @@ def check_round(
         error = merged - mean * _over(length, norms(mean)).clip(1, most_gain)
         most *= most_gain
     assert (norms(error) <= most).all(), "a round is not the merge of its pushes"
+
+
+def _unit_norms(vector: Floats | Doubles, sizes: Sequence[int]) -> Doubles:
+    """Returns the norm of each element's unit, fp64 [n]."""
+    starts = np.cumsum([0, *sizes[:-1]]).tolist()
+    squares = np.add.reduceat(np.square(vector, dtype=np.float64), starts)
+    return np.repeat(np.sqrt(squares), sizes)
 
 
 def check_flattening(flat: Floats, merged: Floats) -> None:

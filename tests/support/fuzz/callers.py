@@ -16,7 +16,7 @@ from google.protobuf.message_factory import GetMessageClass
 from decoupled_diloco.errors import Reason
 from decoupled_diloco.rpc.channel import open_channel
 from decoupled_diloco.security.credentials import Security
-from decoupled_diloco.security.identity import Identity, Proof, Role, relay_id
+from decoupled_diloco.security.identity import Identity, Proof, Role, Scope, relay_id
 from synchronizer_server.rpc.access import RULES
 from tests.support.fuzz.calls import WENT, Answer, path_of
 from tests.support.fuzz.fleet import STRANGERS, World
@@ -27,6 +27,7 @@ PLAINTEXT_SHARE: Final = 0.5
 RIGHT_SHARE: Final = 0.7
 """Of calls with a certificate, those that show the one which may say what would have been right."""
 
+CODE_ID: Final = "0000000101"
 _OTHERS: Final = {
     Role.OPERATOR: "operator-0", Role.VIEWER: "viewer-0", Role.SYNCHRONIZER: "standby-0",
     Role.RELAY: "site-0",
@@ -34,6 +35,7 @@ _OTHERS: Final = {
 IDENTITIES: Final = (
     *(Identity(Role.LEARNER, x, Proof.CERTIFICATE) for x in STRANGERS),
     *(Identity(role, name, Proof.CERTIFICATE) for role, name in _OTHERS.items()),
+    Identity(Role.CODE, CODE_ID, Proof.CERTIFICATE, scope=Scope(code=CODE_ID)),
 )
 """Who has a certificate."""
 
@@ -50,7 +52,7 @@ class Certificates:
         server = authority.server()
         self.server = server.cert, server.key, authority.ca
         self.callers: dict[Identity, Security] = {
-            x: authority.security(x.role, x.name) for x in IDENTITIES
+            x: authority.security(x.role, x.name, scope=x.scope) for x in IDENTITIES
         }
 
 

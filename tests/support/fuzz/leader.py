@@ -23,6 +23,7 @@ import grpc.aio
 from benchmarks.harness.polling import until
 from decoupled_diloco.kernels import this_platform
 from decoupled_diloco.rpc.channel import add_port, server_options
+from decoupled_diloco.security.authority import make_missing_authority
 from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1 import (
@@ -40,6 +41,7 @@ from synchronizer_server.leader.engine import Engine
 from synchronizer_server.rpc.guard import Guard, identify_by
 from synchronizer_server.rpc.limits import PeerLimits
 from synchronizer_server.rpc.refusals import Refusals
+from synchronizer_server.service.authority import AuthorityService
 from synchronizer_server.service.probe import ProbeService
 from synchronizer_server.service.switchboard import (
     ReplicationService,
@@ -209,9 +211,14 @@ class Leader:
         add_misdirected(self._server, Refusals())
         probes = ProbeService(identify_by(None), self.process.node.refusals)
         add_ProbeServiceServicer_to_server(probes, self._server)
-        port = add_port(self._server, LISTENS)
         cert, key, ca = files
-        secure_port = add_port(self._server, LISTENS, Security(cert=cert, key=key, ca=ca))
+        security = Security(cert=cert, key=key, ca=ca)
+        own = ServerSettings(store=folder / "store", authority=folder / "authority")
+        make_missing_authority(folder / "authority")
+        authority = AuthorityService(own, security, settings.run_id, None)
+        admin_pb2_grpc.add_AuthorityServiceServicer_to_server(authority, self._server)
+        port = add_port(self._server, LISTENS)
+        secure_port = add_port(self._server, LISTENS, security)
         await self._server.start()
         self._running = asyncio.ensure_future(self.process.run())
         await until(lambda: self.process.leads or self._running.done())

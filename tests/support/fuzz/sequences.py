@@ -7,6 +7,8 @@ from collections.abc import Callable
 from typing import Final
 
 import torch
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes
 from google.protobuf.descriptor import MethodDescriptor
 from google.protobuf.message import Message
 
@@ -14,6 +16,7 @@ from decoupled_diloco.codecs import chunk_messages, payload_digest
 from decoupled_diloco.protocol import PROTOCOL_VERSION
 from decoupled_diloco.rpc.claims import claim_from
 from decoupled_diloco.rpc.wire import INNER_STATE_CODEC, version_to
+from decoupled_diloco.security.certificates import new_key, pem_of
 from decoupled_diloco.v1 import (
     admin_pb2,
     buffers_pb2,
@@ -26,6 +29,7 @@ from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1.trace_pb2 import Apply, Trace
 from learner_client.model.module_buffers import encode_buffers
 from synchronizer_server.election.authentication import Handshake, new_nonce
+from tests.support.fuzz.callers import CODE_ID
 from tests.support.fuzz.fleet import STRANGERS, World
 from tests.support.fuzz.mutate import decoded
 from tests.support.rpcs import RPCS
@@ -44,6 +48,9 @@ OPERATORS: Final = frozenset(
 """What an operator asks, if it is right, is done."""
 
 _STATE: Final = bytes(range(256)) * 8
+_SIGNING_REQUEST: Final = pem_of(
+    x509.CertificateSigningRequestBuilder(x509.Name([])).sign(new_key(), hashes.SHA256())
+)
 
 
 class Sequences:
@@ -358,6 +365,22 @@ class Sequences:
         ]
         return [pb.RelayRequest(hello=hello), *(pb.RelayRequest(result=x) for x in results)]
 
+    # -- the authority -----------------------------------------------------------------------------
+
+    def enroll(self) -> list[Message]:
+        name = self._stranger().learner_id
+        return [admin_pb2.EnrollRequest(name=name, signing_request=_SIGNING_REQUEST)]
+
+    def invite(self) -> list[Message]:
+        relay = self._rng.choice(({}, {"relay": "site-0", "hosts": ["relay.example", "10.0.0.1"]}))
+        return [admin_pb2.InviteRequest(days=1.0, addresses=["hub.example:50051"], **relay)]
+
+    def revoke(self) -> list[Message]:
+        return [admin_pb2.RevokeRequest(code_ids=[CODE_ID], is_reminder=self._rng.random() < 0.5)]
+
+    def list_revoked(self) -> list[Message]:
+        return [admin_pb2.ListRevokedRequest()]
+
 
 BUILDERS: Final[dict[str, Callable[[Sequences], list[Message]]]] = {
     "Join": Sequences.join,
@@ -385,6 +408,10 @@ BUILDERS: Final[dict[str, Callable[[Sequences], list[Message]]]] = {
     "Replicate": Sequences.replicate,
     "Probe": Sequences.probe,
     "Relay": Sequences.relay,
+    "Enroll": Sequences.enroll,
+    "Invite": Sequences.invite,
+    "Revoke": Sequences.revoke,
+    "ListRevoked": Sequences.list_revoked,
 }
 """Builds a valid sequence for each of `METHODS`."""
 
