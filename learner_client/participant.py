@@ -490,7 +490,9 @@ class Participant(ABC):
             self._passes.is_complete = self._meet(is_last=True) is not Outcome.STOPPED
         if self._meter.num_steps or self._view.draining:
             return
-        self._call("close", _refuse_new_script)
+        # A script that has not asked to train, and leaves a run that goes on, delivers no model.
+        if self._view.finished or self._own_schedule.num_calls or self._passes.has_length:
+            self._call("close", _refuse_new_script)
         if self._own_schedule.num_calls and not (self._view.finished or self._rank):
             _LOG.warning(_NOTHING_LEFT_LINE)
 

@@ -111,7 +111,7 @@ class Cluster:
 
     def secret(self, name: str) -> dict[str, bytes]:
         """The contents of a Secret by key; empty if it is missing."""
-        data = {}
+        data: dict[str, str] = {}
         with may_be_gone():
             data = self.call("GET", f"secrets/{name}").get("data") or {}
         return {key: base64.b64decode(value) for key, value in data.items()}

@@ -63,3 +63,16 @@ def test_a_changed_script_may_train_on_and_then_belongs_to_the_run(monkeypatch):
         assert train(fleet) == 8
         monkeypatch.setattr("sys.argv", ["train.py", "--epochs=2"])
         assert [train(fleet, epochs=2) for _ in range(2)] == [8, 0]
+
+
+def test_another_script_may_look_at_a_run_that_goes_on(monkeypatch):
+    with synchronizer(num_learners=1, total_global_steps=0) as fleet:
+        model = make_model()
+        optimizer = torch.optim.SGD(model.parameters(), 0.1)
+        options = {"address": fleet.address, "learner_id": "a", "tokens_per_step": 1}
+        with Learner(model, optimizer, **options) as learner:
+            while learner.global_step < 2:
+                descend(model, optimizer)
+        monkeypatch.setattr("sys.argv", ["look.py"])
+        with Learner(model, optimizer, **options) as learner:
+            assert learner.global_step >= 2
