@@ -115,7 +115,7 @@ def kill(pod):
 @pytest.mark.parametrize(
     ("failing", "expected"),
     [
-        pytest.param(0, [1, 75], marks=pytest.mark.integration),
+        pytest.param(0, [64, 75], marks=pytest.mark.integration),
         pytest.param(1, [75, 1], marks=pytest.mark.release),
     ],
 )

@@ -106,7 +106,10 @@ async def test_all_shards_spare_a_lookup_table_after_the_warm_up(tmp_path, monke
     ],
 )
 async def test_push_on_an_older_base_is_rebased_alike(tmp_path, age, restarts, optimizer):
-    """After a restart, a shard must rebuild the very update that the others still hold."""
+    """After a restart, a shard must rebuild the very update that the others still hold.
+
+    Only `classic` rebases. Under the default recipe, the push's age still matters to CGAD.
+    """
 
     async def play(fleet):
         state, base = fleet.engine.core.state, fleet.engine.updates.version(1)
@@ -116,7 +119,8 @@ async def test_push_on_an_older_base_is_rebased_alike(tmp_path, age, restarts, o
         state.lineage._contributed[1].clear()  # as if the second learner had missed those rounds
         await fleet.round(base=version_to(base))
 
-    run = settings_for(codec_down="int4", **outer_settings(optimizer))
+    recipe = "classic" if optimizer == "nesterov" else "auto"
+    run = settings_for(codec_down="int4", recipe=recipe, **outer_settings(optimizer))
     rebased = await results_of(play, tmp_path, run)
     async with scripted(tmp_path / "plain", 1, run) as fleet:
         await fleet.rounds(age * NUM_FRAGMENTS + 1)
