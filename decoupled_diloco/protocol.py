@@ -23,6 +23,9 @@ from decoupled_diloco.errors import DilocoError, Reason
 PROTOCOL_VERSION: Final = 3
 """The newest supported version. The one before it is also supported."""
 
+FIRST_WITH_MEETINGS: Final = 3
+"""The first protocol version whose leader lets a learner rest."""
+
 TIMEOUTS_BETWEEN_PROBES: Final = 3
 """The most lease timeouts for which a learner without updates waits to look for another leader.
 

@@ -412,6 +412,11 @@ class RunSettings:
         return self.recipe != CLASSIC
 
     @property
+    def rests_at_budget(self) -> bool:
+        """Whether learners hold a last sync once ``total_tokens`` are spent."""
+        return self.keeps_delayed_steps and self.data_mode == "leases"
+
+    @property
     def recovery_notice_s(self) -> float:
         """Seconds between the messages that show a peer recovery alive while no state flows."""
         return min(self.heartbeat_interval_s, self.push_timeout_s / 4)

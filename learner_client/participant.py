@@ -271,11 +271,12 @@ class Participant(ABC):
         loss: float | torch.Tensor | None = None,
         num_samples: int | None = None,
     ) -> None:
-        """Ends an inner step. Call it after ``optimizer.step()``. It never waits for the network.
+        """Ends an inner step. Call it after ``optimizer.step()``. It does not wait for rounds.
 
         It counts the step, writes pending updates into the model, copies the fragments that are due
         next and queues a report. It also copies the inner state if a peer has requested it, and the
-        training state if a snapshot or checkpoint is due.
+        training state if a snapshot or checkpoint is due. Only the step that finds the token budget
+        spent waits, until the learner's work is in every fragment.
 
         On a GPU, it waits for the end of the previous step, but not of this one. If the loss and
         the tokens are on the GPU, pass them as tensors: the next step then reads and reports them.
@@ -390,16 +391,27 @@ class Participant(ABC):
         self._own_schedule.on_step()
         self._position.on_step(local_step + 1)
         is_terminated = self._send_step(step, self._position.encoded, self._script.take_unsent())
+        rest_s = self._rest_at_budget()
         self._follow_run()
         if self._weights is not None and self.finished:
             self._weights.follow_all()
         self._transfers.end_boundary()
         now = time.perf_counter()
-        self._meter.add(inside_s=now - began, loop_s=now - self._stepped_at)
+        self._meter.add(inside_s=now - began - rest_s, loop_s=now - self._stepped_at)
         self._stepped_at = now
         if is_terminated:
             self._termination.end_loop()
         self._same_batches.after_step()
+
+    def _rest_at_budget(self) -> float:
+        """Holds the last sync if the token budget is spent, and returns its seconds."""
+        _, progress = self._step_and_progress
+        if not progress.is_spent or progress.is_complete or not self.settings.rests_at_budget:
+            return 0.0
+        began = time.perf_counter()
+        with self.paused(), replacing_weights(self._own_module):
+            self._call("meet", lambda session: session.rest_at_budget())
+        return time.perf_counter() - began
 
     def _follow_run(self) -> None:
         """Moves the schedulers to the run's progress, and records that progress for a replay."""

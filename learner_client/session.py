@@ -121,6 +121,7 @@ class Session:
         """Starts the background thread, and writes the published parameters into the model."""
         connection = self.exchange.connection
         if isinstance(worker := self._open_worker(loop=None), Worker):
+            self.exchange.allow_waiting()
             worker.start_thread()
         with self._joining(), contextlib.closing(connection.errands):
             waiting = connection.join_progress, self._join_timeout_s, connection.errands
@@ -308,15 +309,20 @@ class Session:
         limit_s = _PATIENCE_S if timeout_s is None else timeout_s
         self._buffers.adopt(limit_s if self._task is None else 0.0, is_finished=self.view.finished)
 
-    def wait_at_budget(self) -> None:
-        """Waits while the learner is cut off and the fleet has probably spent its token budget.
+    def rest_at_budget(self) -> None:
+        """Holds the last sync, if an update has shown that the token budget is spent.
 
-        Online it must step on, because the run's last rounds need its steps.
+        If the learners meet before the run is complete, its last rounds need a further step.
         """
-        progress = self.progress
+        exchange = self.exchange
+        if exchange.run_progress.is_spent and exchange.may_wait and self.grant.has_meetings:
+            self.rest(is_last=False)
+
+    def wait_at_budget(self) -> None:
+        """Waits while the learner is cut off and the fleet has probably spent its token budget."""
         connection = self.exchange.connection
-        is_spent = 0 < progress.total_tokens <= progress.num_tokens
-        if not is_spent or connection.online or connection.is_final or self._task is not None:
+        may_step = connection.online or connection.is_final or not self.progress.is_spent
+        if may_step or self._task is not None:
             return
         _LOG.warning(
             "%s: the run's token budget is probably spent; waiting for the synchronizer",

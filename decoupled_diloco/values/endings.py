@@ -71,6 +71,11 @@ class RunProgress(NamedTuple):
         return 0 < self.last_step <= self.global_step
 
     @property
+    def is_spent(self) -> bool:
+        """Whether the run has a token budget, and has trained it."""
+        return 0 < self.total_tokens <= self.num_tokens
+
+    @property
     def share(self) -> float:
         """From 0 to 1, which only the end reaches. It stays 0 in a run without an end."""
         done, total = self._fraction()

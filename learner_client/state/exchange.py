@@ -84,9 +84,11 @@ class Exchange:
         self.grant: Grant | None = None
         self.layout: Layout | None = None
         self.run_progress = RunProgress()
+        """The run's progress as of the newest applied update."""
+        self.may_wait = False
+        """Whether a thread of its own brings the updates, so that training can wait for them."""
         self.is_fine_tuning = False
         self._has_own_schedule = False
-        """The run's progress as of the newest applied update."""
         self.prefixes = NO_PREFIXES
         """The wrapper's prefixes, such as ``module.``, under which the run knows the tensors."""
         self.counts = Counts()
@@ -171,6 +173,10 @@ class Exchange:
         with self._lock:
             self._final_global_step = global_step
             self._renew_progress()
+
+    def allow_waiting(self) -> None:
+        """Sets `may_wait`, before the first join."""
+        self.may_wait = True
 
     def claim_fine_tuning(self) -> None:
         """Has the reports state that the weights look trained, or that a branch's data is new."""

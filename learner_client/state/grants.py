@@ -43,6 +43,7 @@ class Grant:
         num_rounds_of_term: how many of those steps this leader has committed.
         num_tokens: the tokens that all learners had trained at that step.
         is_final: whether that step is the last of the run.
+        has_meetings: whether this leader lets a learner rest, and holds its last sync.
         seed: True if this incarnation must upload the initial parameters.
         is_new_script: whether only other scripts had trained the run by that step.
         snapshot: global step of the newest snapshot that began before this join, and omits it.
@@ -64,6 +65,7 @@ class Grant:
     num_rounds_of_term: int = 0
     num_tokens: int = 0
     is_final: bool = False
+    has_meetings: bool = False
     seed: bool
     is_new_script: bool = False
     snapshot: int = 0

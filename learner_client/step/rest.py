@@ -1,4 +1,4 @@
-"""A learner's wait at a meeting, in a run whose length is the script's.
+"""A learner's wait at a meeting: after a pass of its script, or when the token budget is spent.
 
 The training thread has no batch left, so no step boundary will come. It therefore does a boundary's
 work here, again and again: it writes updates, and copies the fragments that have unpushed steps.
@@ -58,6 +58,7 @@ def rest(
     """
     meeting = LAST_MEETING if is_last else data.goals.num_met + 1
     patience_s = offline_s if is_last and offline_s is not None else math.inf
+    may_train = not (is_last or exchange.run_progress.is_spent)
     num_leases = data.status.num_leases
     incarnation = None
     online_at = time.monotonic()
@@ -71,7 +72,7 @@ def rest(
             online_at = time.monotonic() if exchange.connection.online else online_at
             if view.finished or view.draining or time.monotonic() > online_at + patience_s:
                 return Outcome.STOPPED
-            if not is_last and data.status.num_leases > num_leases:
+            if may_train and data.status.num_leases > num_leases:
                 return Outcome.LEASED
             if view.incarnation != incarnation:  # The last report may have gone to a lost leader.
                 incarnation = view.incarnation

@@ -16,7 +16,7 @@ from dataclasses import replace
 from decoupled_diloco.compat.wire import with_flags
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Layout
-from decoupled_diloco.protocol import answered, ours
+from decoupled_diloco.protocol import FIRST_WITH_MEETINGS, answered, ours
 from decoupled_diloco.rpc.data_sources import source_from
 from decoupled_diloco.rpc.frozen import frozen_to
 from decoupled_diloco.rpc.settings_proto import settings_from_proto
@@ -196,6 +196,7 @@ class Admission:
             snapshot=snapshot,
             shard=None if last_grant is None else last_grant.shard,
             records_parts=link.snapshots.records_parts,
+            rests_at_budget=link.exchange.may_wait,
             run_uid="" if last_grant is None else last_grant.origin.run_uid,
         )
         add_claims(request, leases, link.data.length)
@@ -287,7 +288,7 @@ def _check_saved(saved: ResumePoint, layout: Layout, settings: RunSettings) -> N
 
 def _read_grant(response: synchronizer_pb2.JoinResponse) -> Grant:
     """Validates and converts the answer to a join."""
-    answered(response.protocol_version, us="the learner", them="the synchronizer")
+    protocol = answered(response.protocol_version, us="the learner", them="the synchronizer")
     incarnation = incarnation_from(response.incarnation)
     if incarnation.number < 1:
         raise malformed("the synchronizer granted no incarnation")
@@ -308,6 +309,7 @@ def _read_grant(response: synchronizer_pb2.JoinResponse) -> Grant:
         num_rounds_of_term=response.num_rounds_of_term,
         num_tokens=response.clock.num_tokens,
         is_final=response.clock.is_final,
+        has_meetings=protocol >= FIRST_WITH_MEETINGS,
         seed=response.seed,
         is_new_script=response.is_new_script,
         snapshot=response.clock.snapshot,

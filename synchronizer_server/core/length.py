@@ -32,7 +32,7 @@ class RunLength:
         self.num_tokens = num_tokens
         self._total_tokens = settings.total_tokens
         self._global_step = global_step
-        self._earliest_end = 0
+        self._earliest_end = self._latest_end = 0
         self._recent: deque[tuple[float, int]] = deque(maxlen=_RATE_SYNCS * settings.num_fragments)
         if global_step and 0 < settings.total_tokens <= num_tokens:
             self.last_step = global_step
@@ -44,11 +44,21 @@ class RunLength:
         self.num_tokens = num_tokens
         self._recent.append((now, num_tokens))
 
-    def end_at(self, global_step: int, num_tokens: int, num_fragments: int) -> int:
-        """Fixes and returns the last step: this one, or a later one if a backlog is unmerged."""
+    def end_at(
+        self, global_step: int, num_tokens: int, num_fragments: int, *, has_last_sync: bool
+    ) -> int:
+        """Sets and returns the last step: this one, or a later one for a last sync or a backlog."""
         self._note_backlog(num_tokens, num_fragments)
+        if has_last_sync:
+            global_step += max(num_fragments - 1, 1)
+            self._latest_end = global_step + num_fragments
         self.last_step = max(global_step, self._earliest_end)
         return self.last_step
+
+    def add_round(self) -> None:
+        """Prolongs the last sync of a token budget, but by at most a sync in all."""
+        if self.last_step is not None and self.last_step < self._latest_end:
+            self.last_step += 1
 
     def may_wait(self, num_tokens: int) -> bool:
         """Whether a round may still wait for late learners, while others use up the tokens."""

@@ -125,6 +125,7 @@ class Learner:
         drain: the operator's reason for draining it; empty if there is none. It persists until the
             learner has left, so a process that crashes and restarts is asked again.
         records_parts: True if it writes a checkpoint for each snapshot.
+        rests_at_budget: True if it can hold a last sync once ``total_tokens`` are spent.
         protocol: negotiated protocol version; 0 until it has joined this leader.
         site: the datacenter that it states to be in; empty if it states none.
     """
@@ -163,6 +164,7 @@ class Learner:
     quarantine: str = ""
     drain: str = ""
     records_parts: bool = True
+    rests_at_budget: bool = False
     protocol: int = 0
     site: str = ""
 
@@ -199,6 +201,13 @@ class Learner:
         if self.rest is not None:
             return global_step % self.rest.num_fragments in self.rest.owed
         return self.local_step > self.asked_step or global_step in self.span.remaining
+
+    def owes(self, fragment: int) -> bool:
+        """Whether it rests with steps that no accepted push of a fragment has."""
+        if self.rest is None or fragment not in self.rest.owed:
+            return False
+        # It lists a fragment until the answer to its push arrives.
+        return self.merged_steps.get(fragment, 0) < self.rest.local_step
 
     def observe_transfer(self, seconds: float) -> None:
         """Updates the usual transfer time with one push."""
@@ -358,6 +367,7 @@ class Roster:
             shard=event.shard,
             last_seen_at=now,
             records_parts=event.records_parts,
+            rests_at_budget=event.rests_at_budget,
             protocol=event.protocol,
             site=event.site,
             is_new_process=event.previous is None or before is None or not before.local_step,

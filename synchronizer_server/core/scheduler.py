@@ -82,6 +82,7 @@ class Scheduler:
                 self._settle_pulling(round_)
                 return True
             if self._in_turn(round_, now):
+                self._prolong_last_sync(round_)
                 round_.move(RoundInput.IN_TURN)
                 round_.persisted_as = self._summary(round_)
                 state.effects.append(PersistRound(summary=round_.persisted_as))
@@ -510,9 +511,21 @@ class Scheduler:
                 soonest = round_.global_step + 1
             elif round_.accepted or not round_.collecting:
                 soonest = round_.global_step
-        last_step = state.length.end_at(soonest, state.num_tokens, state.num_fragments)
+        will_any_rest = any(x.rests_at_budget for x in state.roster.taking_part())
+        has_last_sync = will_any_rest and state.settings.rests_at_budget
+        last_step = state.length.end_at(
+            soonest, state.num_tokens, state.num_fragments, has_last_sync=has_last_sync
+        )
         while state.rounds and state.rounds[-1].global_step > last_step:
             state.rounds.pop().move(RoundInput.ABANDON)
+
+    def _prolong_last_sync(self, round_: Round) -> None:
+        """Adds a round after the last, if a learner that rests at the budget has work for it."""
+        state = self.state
+        if round_.global_step == state.last_step:
+            fragment = state.fragment_of(round_.global_step + 1)
+            if any(x.owes(fragment) for x in state.roster.taking_part()):
+                state.length.add_round()
 
     def _abandon_collecting(self) -> None:
         # Only the newest: abandoning an older one would leave a gap below what is committed.

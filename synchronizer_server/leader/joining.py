@@ -440,6 +440,7 @@ class JoinHandler:
                 incarnation=incarnation,
                 shard=shard,
                 records_parts=request.records_parts,
+                rests_at_budget=request.rests_at_budget,
                 protocol=protocol,
                 site=request.site,
                 previous=previous,

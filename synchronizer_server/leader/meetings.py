@@ -60,7 +60,8 @@ class Meetings:
         learner = state.roster.current(request.learner_id, incarnation)
         assert learner is not None, "checked"
         self._add_goals(stated)
-        meeting = 0 if any(own.leases for own in response.granted) else stated.meeting
+        will_train = any(own.leases for own in response.granted) and not state.progress.is_spent
+        meeting = 0 if will_train else stated.meeting
         is_resting = meeting or (stated.owed and not stated.meeting)  # The latter is being drained.
         if is_resting or learner.rest is not None:
             owed = tuple(stated.owed) if is_resting else None

@@ -63,10 +63,14 @@ class Site:
         return self
 
 
-def run_of_passes(num_learners):
+def short_run(num_learners, **length):
     exact = {"outer_optimizer": "nesterov", "codec_up": "fp32", "codec_down": "fp32"}
     short = {"num_fragments": 3, "sync_interval": 12, "overlap": 1, "data_lease_length": 16}
-    return synchronizer(num_learners=num_learners, epochs=1, **exact, **short)
+    return synchronizer(num_learners=num_learners, **length, **exact, **short)
+
+
+def run_of_passes(num_learners):
+    return short_run(num_learners, epochs=1)
 
 
 def run_sites(fleet, *make_loaders, **options):
@@ -139,6 +143,15 @@ def test_the_last_steps_of_a_pass_reach_every_fragment():
     with run_of_passes(1) as fleet:
         Site(fleet, "a").run(lambda _: shuffled(rows(0, 2 * BATCH_SIZE + 1)))
         assert merged(fleet) == set(range(2 * BATCH_SIZE + 1))
+
+
+@pytest.mark.parametrize("quorum", [1, 2])
+def test_the_last_steps_of_a_token_budget_reach_every_fragment(quorum):
+    with short_run(2, total_tokens=60, quorum=quorum) as fleet:
+        sites = run_sites(fleet, *[lambda _: shuffled(rows(0, NUM_SLOTS))] * 2)
+        seen = [sample for site in sites for sample in site.seen]
+        assert merged(fleet) == set(seen)
+    assert 60 <= len(seen) / BATCH_SIZE <= 80
 
 
 def test_a_drained_site_delivers_all_its_steps_before_it_leaves():

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Iterable
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from decoupled_diloco.errors import Reason
 from decoupled_diloco.settings import RunSettings
@@ -89,7 +89,7 @@ class Script:
 
     # -- learners --------------------------------------------------------------------------------
 
-    def join(self, name: str, *, records_parts: bool = True) -> list[ef.Effect]:
+    def join(self, name: str, **options: Any) -> list[ef.Effect]:
         before = self.lives.get(name)
         if before is None and (known := self.core.state.roster.find(name)) is not None:
             before = known.incarnation
@@ -98,11 +98,8 @@ class Script:
         shard = self.core.shard_for(name)
         assert shard is not None
         return self.feed(
-            ev.LearnerJoined(
-                learner_id=name, incarnation=self.lives[name], shard=shard,
-                records_parts=records_parts,
-            )
-        )  # fmt: skip
+            ev.LearnerJoined(learner_id=name, incarnation=self.lives[name], shard=shard, **options)
+        )
 
     def open(self, name: str) -> list[ef.Effect]:
         return self.feed(ev.StreamOpened(learner_id=name, incarnation=self.lives[name]))

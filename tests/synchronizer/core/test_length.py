@@ -3,6 +3,7 @@
 import pytest
 
 from synchronizer_server.core import effects as ef
+from synchronizer_server.core import events as ev
 from synchronizer_server.core.length import RunLength
 from synchronizer_server.core.state import Restored
 from tests.support.core.script import ACTIONS, TOKENS, Script, only, settings
@@ -72,6 +73,49 @@ def test_work_from_an_outage_near_the_end_reaches_every_fragment(steps_alone):
     script.open("b")
     train(script, "a", "b")
     assert script.P <= stop_of(script) - before <= script.P + 1
+
+
+def spent_fleet(**changes):
+    """Two learners that can rest, after the step that has spent the budget."""
+    script = fleet(60, **changes)
+    for name in "ab":
+        script.join(name, rests_at_budget=True)
+        script.open(name)
+    train(script, "a", "b", steps=10)
+    return script
+
+
+def rest(script, name):
+    place = {"local_step": script.steps[name], "owed": tuple(range(script.P))}
+    script.feed(ev.LearnerRested(learner_id=name, incarnation=script.lives[name], **place))
+
+
+@pytest.mark.parametrize("num_late_steps", [1, 2])
+def test_every_fragment_pulls_the_last_step_of_a_learner_that_rests_late(num_late_steps):
+    script = spent_fleet()
+    rest(script, "a")
+    train(script, "b", steps=num_late_steps - 1)
+    begin = len(script.log)
+    script.report("b")
+    rest(script, "b")
+    script.advance(1)
+    pulls = only((x for _, x in script.log[begin:]), ef.SendPull)
+    assert sorted(x.fragment for x in pulls if x.learner_id == "b") == list(range(script.P))
+    assert stop_of(script) == pulls[-1].global_step
+
+
+def test_a_learner_that_steps_on_cannot_delay_the_end_for_ever():
+    script = spent_fleet()
+    before = script.core.state.committed
+    for _ in range(3 * script.P):
+        script.report("a")
+        rest(script, "a")
+        script.advance(0.2)
+    assert stop_of(script) == before + 2 * script.P - 1
+
+
+def test_the_papers_rule_ends_without_a_last_sync():
+    assert spent_fleet(recipe="classic").core.state.complete
 
 
 @pytest.mark.parametrize(("inherited", "is_finished"), [(399, False), (400, True)])
