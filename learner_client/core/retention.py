@@ -56,9 +56,7 @@ class Retention(Generic[T]):
             return AnswerDecline(pull=pull, reason=Reason.NOT_READY)
         if not most_copies or pull.fragment in self._copies:
             return answer
-        # The copies of earlier terms may never get an update, so they must not block a round.
-        pushes = (x for p in self._copies for x in self._open.get(p, ()))
-        awaited = {x.fragment for x in pushes if x.term == pull.term}
+        awaited = {p for p in self._copies if self._open.get(p)}
         origins = {p: x.num_steps for p, x in enumerate(core.counters.origins) if p not in awaited}
         # The last room goes to the oldest work, so that no fragment starves.
         num_wanted = 1 if origins[pull.fragment] == min(origins.values()) else 2
@@ -78,8 +76,13 @@ class Retention(Generic[T]):
         if pull in self._open.get(pull.fragment, ()):
             self._open[pull.fragment].remove(pull)
 
+    def awaits_later_push(self, pull: PullRequest) -> bool:
+        """Whether a push that has left after this one may be merged."""
+        pushes = self._open.get(pull.fragment, [])
+        return pull in pushes[:-1]
+
     def on_new_term(self, core: LearnerCore, term: int, global_step: int) -> list[int]:
-        """Drops the pushes to earlier leaders' rounds after ``global_step``, where a term began.
+        """Drops the pushes to earlier leaders' rounds after ``global_step``, which a term redid.
 
         Returns:
             The fragments whose work is unpushed again. The caller must `drop` their copies.

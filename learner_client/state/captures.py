@@ -82,11 +82,14 @@ class CaptureStore:
         """Returns the capture for a pull, and retains it if there is room; see `release`."""
         capture = self._newest[pull.fragment]
         capture.num_readers += 1
+        # The bound shrinks with the span, but a copy that replaces another takes no more memory.
+        is_replacement = self.retained.copy_of(pull.fragment) is not None
+        has_room = is_replacement or len(self.retained) < most_retained
         # A round may pull twice. Only the capture that left last may be subtracted, or a step
         # would reach the model both through the round and as a kept step.
         self.drop_retained(pull.fragment)
         is_after_reset = capture.stamp.local_step > self._overwritten_at_step
-        is_retained = len(self.retained) < most_retained and capture.may_be_kept and is_after_reset
+        is_retained = has_room and capture.may_be_kept and is_after_reset
         capture.num_readers += is_retained  # Keeps its buffer from being reused.
         self.retained.on_pushed(pull, capture if is_retained else None)
         self.retained.unanswered[pull.fragment] += 1

@@ -156,9 +156,7 @@ class Exchange:
             elif self.grant.origin.is_discarded_by(grant.origin):
                 self._distrust_all()
                 self._captures.on_model_overwritten()
-            began_at = grant.global_step - grant.num_rounds_of_term
-            for fragment in self._captures.retained.on_new_term(self.core, grant.term, began_at):
-                self._captures.drop_retained(fragment)
+            self._drop_lost_pushes(grant.term, grant.global_step - grant.num_rounds_of_term)
             self._final_global_step = grant.global_step if grant.is_final else 0
             self.grant = grant
             self.core.joined(
@@ -218,6 +216,8 @@ class Exchange:
                 # A checkpoint may have restored the version without its values, which pushes need.
                 self._bases.setdefault(update.fragment, update.vector)
                 return
+            # No join has told of its term, if that came and went while the learner was away.
+            self._drop_lost_pushes(update.version.term, update.version.global_step - 1)
             self._newest_versions[update.fragment] = update.version
             self._pending.offer(update.fragment, update)
             self._update_offered.notify_all()
@@ -264,7 +264,9 @@ class Exchange:
             if not self.core.is_on_base(stamp):
                 return  # An update has come since, and has taken the push for merged.
             retained = self._captures.retained
-            if retained.copy_of(stamp.fragment) is work.capture:
+            # Two pushes may share a copy, if a round has pulled again what was pushed early.
+            is_needed = retained.awaits_later_push(work.answer.pull)
+            if retained.copy_of(stamp.fragment) is work.capture and not is_needed:
                 self._captures.drop_retained(stamp.fragment)
             retained.on_dropped(work.answer.pull)
             if is_harmful:
@@ -475,6 +477,10 @@ class Exchange:
         if is_over or not self._keeps_steps or not self._pending:
             return ()
         return self._captures.retained.undecided(self._newest_versions)
+
+    def _drop_lost_pushes(self, term: int, global_step: int) -> None:
+        for fragment in self._captures.retained.on_new_term(self.core, term, global_step):
+            self._captures.drop_retained(fragment)
 
     def _distrust_all(self) -> None:
         for fragment in self._bases:

@@ -39,14 +39,14 @@ def pull(fragment: int) -> PullRequest:
     return PullRequest(term=1, group=0, global_step=1, fragment=fragment)
 
 
-def make_exchange() -> Exchange:
+def make_exchange(**changes: object) -> Exchange:
     exchange = Exchange("learner-0")
     exchange.begin(LearnerCore(num_fragments=4, overlap=1), LAYOUT, {})
     exchange.on_joined(
         Grant(
             incarnation=Incarnation(1, 1),
             term=1,
-            settings=paper_settings(num_fragments=4, overlap=1),
+            settings=replace(paper_settings(num_fragments=4, overlap=1), **changes),
             shard=0,
             local_step=0,
             global_step=0,
@@ -69,6 +69,42 @@ def step(exchange: Exchange, value: float) -> None:
         capture.vector.fill_(value)
     for capture in captures:
         exchange.offer_copy(capture)
+
+
+def push(exchange: Exchange, global_step: int, term: int = 1) -> PushWork | AnswerDecline:
+    """Takes a step, and answers a round's pull."""
+    fragment = global_step % 4
+    exchange.on_schedule(global_step - 1, (fragment,))
+    step(exchange, 1.0)
+    return exchange.answer_pull(replace(pull(fragment), term=term, global_step=global_step))
+
+
+def rejoin(exchange: Exchange, term: int, global_step: int) -> None:
+    exchange.on_joined(replace(exchange.grant, term=term, global_step=global_step))
+
+
+def test_a_dropped_early_push_leaves_its_copy_to_the_push_that_replaces_it():
+    exchange = make_exchange(recipe="fast")
+    early = push(exchange, 5)
+    replacing = exchange.answer_pull(pull(1))
+    exchange.on_push_rejected(early, is_harmful=False)
+    assert exchange.begin_update(update(1, 1)).reference is replacing.capture
+
+
+def test_a_push_is_kept_if_a_term_that_the_learner_never_joined_has_redone_its_round():
+    exchange = make_exchange(recipe="fast")
+    exchange.on_push_result(push(exchange, 1).answer.stamp, accepted=True, outcome="ACCEPTED")
+    rejoin(exchange, 3, 1)
+    redone = replace(update(1, 1), version=Version(2, 1, bytes(32)))
+    exchange.offer(redone)
+    assert exchange.begin_update(redone).since.totals.num_steps == 0
+
+
+def test_the_copies_of_an_earlier_term_count_against_the_bound_on_memory():
+    exchange = make_exchange(recipe="fast")
+    assert all(isinstance(push(exchange, x), PushWork) for x in (1, 2, 3))
+    rejoin(exchange, 2, 3)
+    assert push(exchange, 4, term=2).reason is Reason.OUT_OF_MEMORY_BUDGET
 
 
 def test_a_copy_that_is_being_read_is_never_written():
