@@ -72,6 +72,8 @@ def main(seed: int, only: str, processes: int | None) -> None:
                 outcomes.append(outcome)
     print(f"\n{len(cases)} cases, {cpu_s:.0f} s of one core")
     summarize(outcomes)
+    lost_share = sum(x.num_lost for x in outcomes) / max(sum(x.num_steps for x in outcomes), 1)
+    print(f"{1 - lost_share:.2%} of the surviving learners' steps are in the model or still kept")
     if num_failed := len(cases) - sum(not x.problems for x in outcomes):
         repeat = "python -m tests.simulation.harness --lasting CASE SEED"
         raise SystemExit(f"{num_failed} cases failed; repeat one with `{repeat}`")

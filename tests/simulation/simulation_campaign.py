@@ -204,6 +204,8 @@ def show(sums: Sums) -> None:
     print(f"rounds published: {sums.rounds}; terms led: {sums.terms}")
     for mode in ("one", "off", "one-or-degrade"):
         print(f"  versions held by a learner and lost, replication {mode}: {sums.lost[mode]}")
+    lost_share = sums.counts["steps_of_survivors_lost"] / max(sums.counts["steps_of_survivors"], 1)
+    print(f"{1 - lost_share:.2%} of the surviving learners' steps are in the model or still kept")
     print("by kind of fleet: participation, measured H over its setting, longest time, virtual")
     print("seconds, without a merge (calm fleets have no fault at all)")
     for kind in Profile:

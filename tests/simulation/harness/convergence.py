@@ -152,6 +152,7 @@ def _is_quiet(fleet: SimulatedFleet) -> bool:
     return (
         (replicas is None or not replicas.core.lag)
         and all(round_.state in _IDLE_ROUND_STATES for round_ in engine.core.state.rounds)
+        and not any(early.pending for early in engine.core.state.early.values())
         and all(x.has_all_shards for x in fleet.synchronizers)
         and all(fleet.tip_of(x) == fleet.tip_of(leader) for x in fleet.synchronizers)
         and all({p: x.version for p, x in y.held.items()} == versions for y in fleet.learners)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
 from contextlib import aclosing
 from typing import Any, Final
 
@@ -54,6 +54,9 @@ class SimulatedLearner(Process):
         data: the leased data of its latest run, if the run leases its data.
         held: the newest published copy of each fragment that its latest run received.
         sent: the outer gradients that its latest run pushed.
+        terms: the terms that its latest run has joined.
+        unanswered: the pushes of that run about which no leader has given a verdict.
+        was_overwritten: whether that run has given up work for cause.
         exchange: the state that its latest run shares with the background worker.
     """
 
@@ -75,7 +78,9 @@ class SimulatedLearner(Process):
         self.site = ""
         self.num_steps = 0
         self._has_entered = False
-        self._term = 0
+        self.terms: list[int] = []
+        self.unanswered: dict[PullRequest, Stretch] = {}
+        self.was_overwritten = False
         self.slow_until = 0.0
         self.slowdown = 1.0
         self.data: LeasedData | None = None
@@ -98,6 +103,9 @@ class SimulatedLearner(Process):
         self.sent = []
         self._pulled = {}
         self._accepted_at = {}
+        self.terms = []
+        self.unanswered = {}
+        self.was_overwritten = False
         self._has_entered = False
         self._rng = rng = random.Random(environment.rng.random())
         self.model = model = FlatModel(environment.layout, next(self.scheduler.serial), rng)
@@ -106,6 +114,9 @@ class SimulatedLearner(Process):
         observe(loop, exchange.offer, self._on_update)
         observe(loop, exchange.on_update_applied, self._on_applied)
         observe(loop, exchange.on_joined, self._on_joined)
+        observe(loop, exchange.distrust_work, self._on_overwritten)
+        observe(loop, exchange.on_model_overwritten, self._on_overwritten)
+        observe(loop, exchange.on_push_rejected, self._on_push_rejected)
         observe(loop, exchange.answer_pull, self._on_pull)
         observe(loop, exchange.on_push_result, self._on_push_answered)
         num_tokens = rng.choice((16, 24, 32))
@@ -127,16 +138,6 @@ class SimulatedLearner(Process):
                     incarnation = None if exchange.grant is None else exchange.grant.incarnation
                     environment.oracle.on_learner_stopped(self.learner_id, loop, incarnation, error)
                 self.kill()
-
-    def count_work(self, merged: Mapping[tuple[int, int], set[int]]) -> tuple[int, int]:
-        """Returns the steps of its latest run that are lost, and all, each once per fragment.
-
-        A step is lost if it is not among the ``merged`` ones, and its learner has it no longer.
-        """
-        model = self.model
-        given_up = [set(range(1, last + 1)) for last in model.written_at]
-        lost = (x - merged.get((model.number, p), set()) for p, x in enumerate(given_up))
-        return sum(map(len, lost)), model.num_steps * len(given_up)
 
     def new_learner(self, model: FlatModel, **options: Any) -> Learner:
         """Returns the learner of the current run. A subclass may add arguments."""
@@ -177,9 +178,15 @@ class SimulatedLearner(Process):
         return push
 
     def _on_joined(self, _: None, grant: Grant) -> None:
-        if grant.term != self._term:  # The new leader may lack an accepted push.
-            self._term = grant.term
+        if grant.term not in self.terms:  # The new leader may lack an accepted push.
+            self.terms.append(grant.term)
             self._accepted_at.clear()
+
+    def _on_overwritten(self, _: None) -> None:
+        self.was_overwritten = True
+
+    def _on_push_rejected(self, _: None, work: PushWork, **__: object) -> None:
+        self.unanswered.pop(work.answer.pull, None)
 
     def _on_update(self, _: None, update: Update) -> None:
         self.held[update.fragment] = update
@@ -205,11 +212,16 @@ class SimulatedLearner(Process):
         counted = work.answer.counters.num_steps
         assert counted <= uncredited, f"{self.name} counts {counted} of {uncredited} new steps"
         stretch = Stretch(model.number, pull.fragment, first, last)
+        self.unanswered[pull] = stretch
         key = (pull.term, pull.global_step, stamp.local_step)
         self._pulled[key] = (stretch, work.capture.vector.numpy().copy())
 
     def _on_push_answered(self, _: None, stamp: Stamp, *, accepted: bool, **__: object) -> None:
         if accepted:
+            own = stamp.fragment, stamp.totals.num_steps
+            self.unanswered = {
+                k: x for k, x in self.unanswered.items() if (x.fragment, x.last) != own
+            }
             before = self._accepted_at.get(stamp.fragment, 0)
             self._accepted_at[stamp.fragment] = max(before, stamp.totals.num_steps)
 

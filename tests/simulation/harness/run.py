@@ -25,6 +25,7 @@ from tests.simulation.harness.oracle import BeyondGuaranteesError
 from tests.simulation.harness.relay_faults import RelayAndShardFaults, RelayFaults
 from tests.simulation.harness.shard_faults import ShardFaults
 from tests.simulation.harness.slabs import small_slabs
+from tests.simulation.harness.work import check_work
 from tests.support.run_settings import paper_settings
 
 _PROFILE_WEIGHTS: Final = {
@@ -125,6 +126,8 @@ def run_seed(
             faults.stop()
             lost = check_convergence(fleet)
             faults.check_lost(lost)
+            losses = list(check_work(fleet, fleet.tip_of(fleet.leader())))
+            assert not losses, losses
         except BeyondGuaranteesError:
             fleet.counts["beyond_guarantees"] += 1
             lost = set()

@@ -25,6 +25,7 @@ from tests.simulation.harness.lasting.survival import Need, can_call, unmet_need
 from tests.simulation.harness.learner import SimulatedLearner
 from tests.simulation.harness.loop import Process
 from tests.simulation.harness.run import running
+from tests.simulation.harness.work import check_work
 
 MAX_PAUSE_S: Final = 20.0
 """The longest time without a round in a fleet that could merge, and until a status says why not."""
@@ -69,6 +70,7 @@ class Outcome:
         pace: the rounds of the last seconds, as a share of those of a healthy fleet.
         num_terms: the terms that were won after the faults began.
         has_failed_over: whether the former standby leads in the end.
+        num_steps, num_lost: the surviving learners' steps, and the lost ones, once per fragment.
         problems: the requirements that the fleet has missed.
         end_state: every process and status at the end, for a person to read.
     """
@@ -80,6 +82,8 @@ class Outcome:
     pace: float
     num_terms: int
     has_failed_over: bool
+    num_steps: int
+    num_lost: int
     problems: tuple[str, ...]
     end_state: str = field(repr=False)
 
@@ -230,6 +234,8 @@ class _Operator(Process):
         problems = list(
             self._check_merging(pause_s, pace) if could_merge else self._check_stop(lacks)
         )
+        fleet.counts["steps_of_survivors"] = fleet.counts["steps_of_survivors_lost"] = 0
+        problems += check_work(fleet, fleet.tip_of(self._synchronizers[self._leader()]))
         if num_terms > 1:
             problems.append(f"leaders take turns, in {num_terms} terms")
         if self._was_falsely_healthy:
@@ -245,6 +251,8 @@ class _Operator(Process):
             pace=pace,
             num_terms=num_terms,
             has_failed_over=self._leader() is Party.STANDBY,
+            num_steps=fleet.counts["steps_of_survivors"],
+            num_lost=fleet.counts["steps_of_survivors_lost"],
             problems=tuple(problems),
             end_state="\n".join((", ".join(roles), fleet.describe(), *statuses)),
         )
@@ -277,16 +285,16 @@ class _Operator(Process):
             yield "the status is healthy although lost packets slow the rounds down"
         for site in SITES:
             if can_call(case, leader, site):
-                yield from self._check_site(site, is_slow=bool(slow & {site, Party.RELAY}))
+                yield from self._check_site(site)
 
-    def _check_site(self, site: Party, *, is_slow: bool) -> Iterator[str]:
-        """Yields the failures towards a site that reaches the leader. A slow one may be skipped."""
+    def _check_site(self, site: Party) -> Iterator[str]:
+        """Yields the failures towards a site that reaches the leader."""
         for learner in (x for x in self._fleet.learners if x in self._cast[site]):
             received, merged = self._progress_of(learner)
             received_before, merged_before = self._marks[0][learner.name]
             if received == received_before:
                 yield f"{site} receives no updates"
-            if merged == merged_before and not is_slow:
+            if merged == merged_before:
                 yield f"{site} is not merged"
             assert learner.data is not None, "the run leases its data"
             if learner.data.status.num_lost and not self._has_unrecorded_leases(site):
