@@ -40,6 +40,7 @@ class _Link:
         num_behind: consecutive pushes that were not.
         kept_up_at: when ``num_on_time`` was last high enough, seconds.
         needs_s: the time to allow for its next push, seconds.
+        is_silent: whether its last push was dropped before any of its payload had arrived.
         served: the fragments of its early pushes, since it last had pushed them all.
     """
 
@@ -47,6 +48,7 @@ class _Link:
     num_behind: int = 0
     kept_up_at: float = -math.inf
     needs_s: float = 0.0
+    is_silent: bool = False
     served: set[int] = field(default_factory=set)
 
 
@@ -168,6 +170,7 @@ class SlowLinks:
         if pending.progressed_at is not None:
             self.slow.add(learner_id)
             self._judge(learner_id, _GROWTH * pending.took_s(now), now, is_on_time=False)
+            self._links[learner_id].is_silent = not (pending.staged_bytes or pending.was_preparing)
 
     def on_full(self, round_: Round) -> None:
         """Remembers the duration of the slowest on-time push of a full round."""
@@ -176,6 +179,7 @@ class SlowLinks:
     def _judge(self, learner_id: str, needs_s: float, now: float, *, is_on_time: bool) -> None:
         link = self._links[learner_id]
         link.needs_s = needs_s
+        link.is_silent = False
         link.num_on_time = link.num_on_time + 1 if is_on_time else 0
         link.num_behind = 0 if is_on_time else link.num_behind + 1
         if link.num_behind >= _PUSHES_TO_JUDGE:
@@ -186,8 +190,11 @@ class SlowLinks:
             link.kept_up_at = now
 
     def _is_worth_waiting_for(self, link: _Link, now: float) -> bool:
-        """Whether a slow link is always slow, and yet within the longest wait of a round."""
-        is_in_reach = link.needs_s <= self._pace.settings.push_timeout_s
+        """Whether a slow link is always slow, and yet within the longest wait of a round.
+
+        A silent one may be dead, so only an early push can show what it needs.
+        """
+        is_in_reach = link.needs_s <= self._pace.settings.push_timeout_s and not link.is_silent
         return is_in_reach and not self._has_kept_up(link, now)
 
     def _has_kept_up(self, link: _Link, now: float) -> bool:

@@ -86,6 +86,12 @@ def test_a_standby_replaces_a_leader_that_answers_but_takes_no_push_or_join(faul
     assert (outcome.has_failed_over, outcome.problems) == (True, ()), outcome.end_state
 
 
+@pytest.mark.release
+def test_a_site_is_merged_although_no_byte_of_its_pushes_arrives_within_the_usual_limit():
+    outcome = run_case(Case.parse("plain/1/east-to-leader:slow"))
+    assert not outcome.problems, outcome.end_state
+
+
 @pytest.mark.parametrize("link", ["leader-to-east", "east-to-leader"])
 def test_a_link_that_loses_packets_and_slows_the_rounds_is_no_healthy_state(link):
     outcome = run_case(Case.parse(f"plain/2/{link}:lossy"))
