@@ -57,8 +57,7 @@ def most_retained(overlap: int, span: int = 1) -> int:
     """Returns the most pushed fp32 copies that wait for their updates in a learner's host memory.
 
     They cover the rounds that one step can serve, and the rounds still in flight from the step
-    before. Beyond this, an update overwrites the delayed steps. See `most_pinned` for the
-    arguments.
+    before. Beyond this, the learner declines a pull. See `most_pinned` for the arguments.
     """
     return 2 * overlap + span
 

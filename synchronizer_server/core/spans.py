@@ -1,8 +1,8 @@
 """Lets one step of a slower learner serve all the rounds that fall into it.
 
-A round's update overwrites the work of each learner that the round left out. A slower learner
-therefore copies more fragments at the end of a step, and the following rounds pull these copies
-while it computes the next step. These rounds form the step's span.
+Work that misses a round arrives a sync late and weighs less, and the recipe ``classic`` overwrites
+it. A slower learner therefore copies more fragments at the end of a step, and the following rounds
+pull these copies while it computes the next step. These rounds form the step's span.
 
 A learner copies before it knows how long its next step will take. The span therefore covers its
 long steps too, if they recur, as with a data loader that stalls or with batches of mixed length.
