@@ -1,4 +1,4 @@
-"""Finds and ends the descendants of a process. Linux only."""
+"""Describes the end of a process, and on Linux finds and ends its descendants."""
 
 from __future__ import annotations
 
@@ -15,6 +15,16 @@ import psutil
 _PR_SET_CHILD_SUBREAPER: Final = 36
 _KILL_WAIT_S: Final = 10.0
 _POLL_S: Final = 0.05
+
+
+def describe_exit(exit_code: int) -> str:
+    """Describes an exit code or signal."""
+    if exit_code >= 0:
+        return f"exit code {exit_code}"
+    try:
+        return f"killed by {signal.Signals(-exit_code).name}"
+    except ValueError:
+        return f"killed by signal {-exit_code}"
 
 
 def prctl(option: int, value: int) -> None:

@@ -26,10 +26,11 @@ from decoupled_diloco.config.fields import settings_of
 from decoupled_diloco.config.loading import ENV_PREFIX, click_options, load_settings
 from decoupled_diloco.errors import EXIT_OK, EXIT_RETRY, EXIT_TERMINATED, Reason, UsageError
 from decoupled_diloco.files import make_private_folder, storage_errors
+from decoupled_diloco.processes import describe_exit
 from decoupled_diloco.security.codes import read_code
 from decoupled_diloco.telemetry.logs import configure_logging
 from diloco_fleet.local.command_argument import TakesCommand
-from diloco_fleet.local.process import STABLE_S, RestartPolicy, describe_exit
+from diloco_fleet.local.process import STABLE_S, RestartPolicy
 from diloco_fleet.local.process_tree import KILL_TREE, reaper_command
 from learner_client.config.settings import LearnerSettings
 from learner_client.launcher.attempt import Attempt

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Final
 from decoupled_diloco.config.fields import toml_value
 from decoupled_diloco.config.loading import CommandT, as_written, click_options
 from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.text import without_credentials
 from diloco_fleet.local.settings import FleetSettings, Resolved, read_values, stored_fleet
 from learner_client.train.settings import TrainSettings
 
@@ -55,8 +56,6 @@ def as_prepared(resolved: Resolved, stored: Path, info: CorpusInfo) -> Resolved:
     Raises:
         UsageError: CONFIG_CONFLICT for a flag that differs.
     """
-    from learner_client.train.sources.streams import without_credentials
-
     used: dict[tuple[str, str], object] = {}
     sources = tuple(map(without_credentials, resolved.fleet.value.data))
     if stored.is_file():

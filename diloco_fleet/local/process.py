@@ -25,6 +25,7 @@ from decoupled_diloco.errors import (
     UsageError,
 )
 from decoupled_diloco.files import storage_errors
+from decoupled_diloco.processes import describe_exit
 from decoupled_diloco.telemetry.segments import copy_to_segment
 from diloco_fleet.local.launch import launch_command
 from diloco_fleet.local.process_tree import KILL_TREE, reaper_command
@@ -354,13 +355,3 @@ class Process:
         """Returns how the last start ended, as in ``ended (exit code 1) twice before ...``."""
         how = "never ran" if self.exit_code is None else describe_exit(self.exit_code)
         return f"ended ({how}) {self.failure}".strip()
-
-
-def describe_exit(exit_code: int) -> str:
-    """Describes an exit code or signal."""
-    if exit_code >= 0:
-        return f"exit code {exit_code}"
-    try:
-        return f"killed by {signal.Signals(-exit_code).name}"
-    except ValueError:
-        return f"killed by signal {-exit_code}"

@@ -25,10 +25,10 @@ from decoupled_diloco.errors import (
     DilocoError,
     Reason,
 )
-from decoupled_diloco.processes import file_bytes, written_bytes
+from decoupled_diloco.processes import describe_exit, file_bytes, written_bytes
 from diloco_fleet.local.journal import FleetJournal
 from diloco_fleet.local.plan import Plan
-from diloco_fleet.local.process import Process, ProcessSpec, RestartPolicy, State, describe_exit
+from diloco_fleet.local.process import Process, ProcessSpec, RestartPolicy, State
 from diloco_fleet.run_files import FleetFile
 from learner_client.launcher.output import library_error_in
 

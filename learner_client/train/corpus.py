@@ -27,10 +27,10 @@ import numpy.typing as npt
 from decoupled_diloco.config.tables import from_table
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.files import fsync_path, storage_errors
+from decoupled_diloco.text import without_credentials
 from learner_client.train.images import ImageShape
 from learner_client.train.python_docs import python_docs
 from learner_client.train.sources.reading import Reading, TokenReader
-from learner_client.train.sources.streams import without_credentials
 from learner_client.train.sources.summary import SUMMARY_FILE, load_summary
 from learner_client.train.tokenizer import BYTES, Tokenizer, load_tokenizer
 from learner_client.train.tokens.assembly import HELD_OUT_FILE, TRAIN_FILE, assemble

@@ -13,13 +13,13 @@ from typing import Any, Final
 import numpy as np
 
 from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.text import without_credentials
 from learner_client.train.corpus import CorpusInfo, describe, new_corpus, write_corpus
 from learner_client.train.images import DIGITS, ImageShape, read_images
 from learner_client.train.model_source import ModelSource
 from learner_client.train.prepared import adopt_corpus, prepared_info
 from learner_client.train.presets import preset_named
 from learner_client.train.settings import TrainSettings
-from learner_client.train.sources.streams import without_credentials
 from learner_client.train.tokenizer import build_tokenizer
 from learner_client.train.tokens.assembly import HELD_OUT_FILE, TRAIN_FILE
 from learner_client.train.tokens.shards import DTYPES, dtype_for

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Final
 
 from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.text import without_credentials
 from learner_client.train.corpus import (
     INDEXED,
     INFO_FILE,
@@ -23,7 +24,6 @@ from learner_client.train.sources.streams import (
     FIRST_CONTACT_S,
     DataFile,
     is_http,
-    without_credentials,
 )
 from learner_client.train.sources.summary import SUMMARY_FILE
 from learner_client.train.tokenizer import BYTES, CONFIG_FILE, TOKENIZER_FILE, Tokenizer

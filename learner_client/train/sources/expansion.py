@@ -11,6 +11,7 @@ from typing import Any, Final, NamedTuple
 
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.storage import presence
+from decoupled_diloco.text import without_credentials
 from learner_client.train.sources.formats import SHARD_SUFFIXES
 from learner_client.train.sources.names import is_documentation
 from learner_client.train.sources.selection import REQUESTS_AT_ONCE
@@ -24,7 +25,6 @@ from learner_client.train.sources.streams import (
     read_errors,
     retried,
     suffix_of,
-    without_credentials,
 )
 
 _MATCHED_FOLDER: Final = "a folder, which a pattern enters only with **"

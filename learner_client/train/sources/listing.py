@@ -10,6 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 
 from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.text import without_credentials
 from learner_client.train.sources.expansion import expand
 from learner_client.train.sources.formats import Format
 from learner_client.train.sources.manifests import refuse_streaming_format
@@ -17,7 +18,7 @@ from learner_client.train.sources.names import incomplete_series, series_of
 from learner_client.train.sources.records import holds_ids
 from learner_client.train.sources.selection import REQUESTS_AT_ONCE, Selection
 from learner_client.train.sources.splits import Split
-from learner_client.train.sources.streams import DataFile, without_credentials
+from learner_client.train.sources.streams import DataFile
 from learner_client.train.sources.token_shards import AUTO, ShardLayout, layout_of, unknown_width
 
 

@@ -25,6 +25,7 @@ import tenacity
 import zstandard
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.text import without_credentials
 
 logger = logging.getLogger(__name__)
 
@@ -308,11 +309,6 @@ def encoding_of(head: bytes) -> str:
 def is_http(url: str) -> bool:
     """Whether a URL is served over HTTP."""
     return url.startswith(("http://", "https://"))
-
-
-def without_credentials(text: str) -> str:
-    """Removes passwords and the query, which may hold a signature, from the URLs in a text."""
-    return re.sub(r"(https?://[^\s?]*)\?\S*", r"\1", re.sub(r"://[^/\s]*:[^/\s]*@", "://", text))
 
 
 @contextmanager
