@@ -240,6 +240,16 @@ class Reason(StrEnum):
 
     Remedy: Check its data and hardware, unless its data changed on purpose.
     """
+    LOSS_NOT_FINITE = "LOSS_NOT_FINITE"
+    """A learner reported a loss that is NaN or infinite.
+
+    Remedy: Check its data, its learning rate and its precision.
+    """
+    LEARNER_FAILED = "LEARNER_FAILED"
+    """A learner's process failed, and the learner has not stepped since.
+
+    Remedy: Mend the error in the quoted output, and start it again.
+    """
     LOSS_SPIKE = "LOSS_SPIKE"
     """The loss of most learners rose.
 
@@ -539,6 +549,8 @@ CATALOGUE: Final[dict[Reason, Handling]] = {
     Reason.STALLED: _DROPPED,
     Reason.NOT_STEPPING: _DROPPED,
     Reason.LOSS_DIVERGED: _DROPPED,
+    Reason.LOSS_NOT_FINITE: _DROPPED,
+    Reason.LEARNER_FAILED: _DROPPED,
     Reason.LOSS_SPIKE: _DROPPED,
     Reason.LEARNER_DIFFERS: _DROPPED,
     Reason.SAME_BATCHES: _REFUSED,

@@ -4,23 +4,27 @@ from __future__ import annotations
 
 import math
 from itertools import pairwise
-from typing import Any
+from typing import Any, Final
 
 from decoupled_diloco.errors import UsageError
 from decoupled_diloco.storage.records import corrupt, require_keys
 from decoupled_diloco.storage.store_format import STORE_FORMAT, seal, unseal
 from decoupled_diloco.values.curves import MAX_NAMES, Curve, Curves, Point, check_names
 
+_GAPS: Final = "rounds without a finite training loss"
+"""The gaps are stored as this evaluation, the only kind of curve in which 0.8.0 accepts a NaN."""
+
 
 def encode_curves(curves: Curves) -> bytes:
     """Returns the bytes of the file."""
+    named = {**curves.evaluations, _GAPS: curves.gaps}
     return seal(
         {
             "format": STORE_FORMAT,
             "term": curves.term,
             "restored_term": curves.restored_term,
             "losses": curves.losses,
-            "evaluations": [[name, rows_of(curve)] for name, curve in curves.evaluations.items()],
+            "evaluations": [[name, rows_of(curve)] for name, curve in named.items() if curve],
         }
     )
 
@@ -38,11 +42,13 @@ def decode_curves(data: bytes) -> Curves:
     """
     content = require_keys(unseal(data), {"term", "restored_term", "losses", "evaluations"})
     try:
+        named = {name: _curve(rows) for name, rows in content["evaluations"]}
         curves = Curves(
             term=_count(content["term"]),
             restored_term=_count(content["restored_term"]),
             losses=_curve(content["losses"]),
-            evaluations={name: _curve(rows) for name, rows in content["evaluations"]},
+            gaps=named.pop(_GAPS, ()),
+            evaluations=named,
         )
         check_names(curves.evaluations)
     except (ValueError, TypeError, OverflowError, UsageError) as error:

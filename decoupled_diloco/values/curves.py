@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
+from functools import reduce
 from itertools import groupby
 from typing import Final, NamedTuple
 
@@ -15,6 +16,8 @@ MAX_NAMES: Final = 512
 MAX_NAME_LENGTH: Final = 64
 MAX_LOSSES: Final = 512
 """The most points of the training loss."""
+MAX_GAPS: Final = 64
+"""The most rounds without a finite training loss that are listed."""
 MAX_EVALUATIONS: Final = 256
 """The most points of one name."""
 MAX_POINTS: Final = 16_384
@@ -27,7 +30,7 @@ class Point(NamedTuple):
     Attributes:
         global_step: that of the evaluated copy, or of the last round in a mean.
         num_tokens: the tokens that the run had trained by then.
-        value: NaN for an evaluation that was not finite.
+        value: NaN if it was not finite.
         num_rounds: the rounds of which a training loss is the mean.
     """
 
@@ -48,24 +51,46 @@ class Curves:
     Attributes:
         term: the term in which they were last changed.
         restored_term: the first term after the run's last restore of a snapshot; 0 without one.
-        losses: the median training loss of each round's contributors.
+        losses: the median training loss of each round's contributors, where it was finite.
+        gaps: the other rounds. They are kept apart, because one NaN would spoil a mean of many.
         evaluations: the figures of the published model, by name.
     """
 
     term: int = 0
     restored_term: int = 0
     losses: Curve = ()
+    gaps: Curve = ()
     evaluations: Mapping[str, Curve] = field(default_factory=dict)
 
     def __bool__(self) -> bool:
-        return bool(self.losses or self.evaluations)
+        return bool(self.losses or self.gaps or self.evaluations)
+
+    @property
+    def training(self) -> Curve:
+        """The training loss with its gaps, as every view shows it."""
+        return tuple(sorted((*self.losses, *self.gaps)))
 
     def with_loss(self, point: Point) -> Curves:
-        """Adds the finite loss of the next round. Each point is the mean of equally many rounds."""
+        """Adds the loss of the next round. Each point is the mean of equally many rounds."""
+        if not math.isfinite(point.value):
+            gaps = (*self.gaps, point._replace(value=math.nan))
+            return replace(self, gaps=sampled(gaps, MAX_GAPS))
         losses = (*self.losses, point)
         if len(losses) > MAX_LOSSES:
             return replace(self, losses=averaged(losses, MAX_LOSSES))
         return replace(self, losses=losses[:-2] + _means(losses[-2:], _width(losses, MAX_LOSSES)))
+
+    def with_ending(self, ending: Curve) -> Curves:
+        """Replaces the end of the training loss by a newer one, whose means may reach back.
+
+        No round is lost. If a mean spans a round without a loss, some may count twice in it.
+        """
+        known = max((x.global_step for x in self.training), default=-1)
+        if not ending or known >= ending[-1].global_step:
+            return self
+        losses = _until(self.losses, min(x.global_step - x.num_rounds for x in ending))
+        gaps = _until(self.gaps, ending[0].global_step - 1)
+        return reduce(Curves.with_loss, ending, replace(self, losses=losses, gaps=gaps))
 
     def with_evaluation(self, step: int, num_tokens: int, values: Mapping[str, float]) -> Curves:
         """Adds figures. A curve's past never changes, so it ignores a step before its newest.
@@ -99,7 +124,8 @@ class Curves:
         """Cuts off the points after a global step."""
         cut = {name: _until(curve, global_step) for name, curve in self.evaluations.items()}
         evaluations = {name: curve for name, curve in cut.items() if curve}
-        return replace(self, losses=_until(self.losses, global_step), evaluations=evaluations)
+        losses, gaps = _until(self.losses, global_step), _until(self.gaps, global_step)
+        return replace(self, losses=losses, gaps=gaps, evaluations=evaluations)
 
 
 def check_names(names: Collection[object]) -> None:

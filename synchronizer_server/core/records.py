@@ -14,6 +14,8 @@ from decoupled_diloco.values.frequent import frequent
 from decoupled_diloco.values.versions import Incarnation, Version
 from synchronizer_server.core.data.records import DataRecord, MarkRecord
 
+LossRows = tuple[tuple[int, int, float | None, int], ...]
+
 
 @frequent
 class ContributionRecord:
@@ -89,6 +91,7 @@ class Extensions:
         corpus: the start of the hash of the shipped trainer's corpus; empty for a user's script.
         flattening: the run and recipe for which the hub was judged, and what it lacked to flatten.
         scripts: the digest of each recent script, and the global step at which it first joined.
+        losses: the end of the training loss, as rows of `Point` with None for NaN.
         unknown: the JSON text of whatever a later release has added, by its key.
     """
 
@@ -97,6 +100,7 @@ class Extensions:
     corpus: str = ""
     flattening: tuple[str, str] = ("", "")
     scripts: tuple[tuple[str, int], ...] = ()
+    losses: LossRows = ()
     unknown: Mapping[str, str] = field(default_factory=dict)
 
 

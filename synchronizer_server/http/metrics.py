@@ -373,7 +373,7 @@ def _put_data(sheet: Sheet, data: pb.DataStatus, before: Baseline) -> None:
 
 def _put_engine(sheet: Sheet, engine: Engine) -> None:
     """Adds the counters, histograms and health values that the status message lacks."""
-    if losses := engine.curves.current.losses:
+    if losses := engine.curves.current.training:
         sheet.put("diloco_training_loss", losses[-1].value)
     totals = engine.totals
     timings = engine.timings

@@ -2,29 +2,37 @@
 
 No decision depends on them. They are not written on the store's runner, so no round waits for them.
 
-1. `RunCurves.load` reads them when the term begins, and drops the points of discarded rounds.
-2. `on_round` adds a training loss, and asks for a write once per full sync. `record` adds an
-   evaluation, asks for a write, and confirms the evaluation once that has ended.
-3. One task serves these requests. It writes the newest curves, and then rests for a time that grows
+1. `RunCurves.load` reads them when the term begins, drops the points of discarded rounds, and adds
+   those that only the newest round record holds.
+2. `before_commit` puts a round's loss into its record, with the recent losses that a file may still
+   lack. So every published round's loss is as durable as the round.
+3. `on_round` adds that loss, and asks for a write once per full sync. `record` adds an evaluation,
+   asks for a write, and confirms the evaluation once that has ended.
+4. One task serves these requests. It writes the newest curves, and then rests for a time that grows
    with their size. All requests that arrive meanwhile share its next write.
-4. `flush` cuts that rest short when the term ends.
+5. `flush` cuts that rest short when the term ends.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import math
+import statistics
+from collections import deque
 from dataclasses import replace
 from typing import Final
 
-from decoupled_diloco.errors import DilocoError
+from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.curves import curves_to
 from decoupled_diloco.rpc.reachability import is_set_within
 from decoupled_diloco.rpc.wire import malformed
 from decoupled_diloco.storage.snapshots import SnapshotName
 from decoupled_diloco.v1 import admin_pb2 as pb
-from decoupled_diloco.values.curves import MAX_NAMES, Curves, Point, averaged
+from decoupled_diloco.values.curves import MAX_NAMES, Curves, Point, sampled
 from synchronizer_server.core.data.records import WentBack
+from synchronizer_server.core.effects import RoundSummary
+from synchronizer_server.core.roster import Learner
 from synchronizer_server.leader.dependencies import Dependencies
 from synchronizer_server.leader.fragments import Spawn
 from synchronizer_server.store.curves import CurveWriter
@@ -66,6 +74,11 @@ class RunCurves:
         self._sketch: tuple[Curves | None, pb.Curves] = None, pb.Curves()
         self.current = Curves(term=deps.core.state.term)
         self._written = self.current  # what the store holds, or is being given
+        # The last steps of the two newest writes. A standby may still be storing the newer one.
+        self._stored_steps = deque([0, 0], maxlen=2)
+        self._committing: Point | None = None
+        # For each learner with an open warning: how many finite losses it has reported in a row.
+        self._finite_steps: dict[str, int] = {}
 
     def load(self, went_back: WentBack | None) -> None:
         """Reads the stored curves, and drops the points of discarded rounds; blocks."""
@@ -79,15 +92,65 @@ class RunCurves:
         # Curves that are older than the last restore still have the points that it discarded.
         if went_back is not None and stored.term < restored_term:
             kept = kept.until(SnapshotName.parse(went_back.snapshot).global_step)
+        rows = self._deps.core.state.extensions.losses
+        ending = (Point(a, b, math.nan if x is None else x, n) for a, b, x, n in rows)
+        kept = kept.with_ending(tuple(x for x in ending if x.global_step <= self._first_step))
         self.current = replace(kept, term=self.current.term, restored_term=restored_term)
-        if not stored:
+        if not (stored or kept):
             self._written = self.current
 
-    def on_round(self, global_step: int, fragment: int, loss: float | None) -> None:
-        """Records the median loss of a published round's contributors."""
+    def on_loss(self, learner_id: str, loss: float) -> None:
+        """Warns of a loss that is not finite, until the learner has had a sync of finite ones."""
+        warnings = self._deps.warnings
+        if not math.isfinite(loss):
+            self._finite_steps[learner_id] = 0
+            message = f"it reported a loss of {loss}. Check its data, learning rate and precision"
+            warnings.warn(Reason.LOSS_NOT_FINITE, learner_id, message)
+        elif learner_id in self._finite_steps:
+            self._finite_steps[learner_id] += 1
+            if self._finite_steps[learner_id] >= self._deps.core.state.settings.sync_interval:
+                del self._finite_steps[learner_id]
+                warnings.resolve(Reason.LOSS_NOT_FINITE, learner_id)
+
+    def latest_loss(self, learner: Learner) -> float | None:
+        """Returns a learner's newest loss, which may be NaN. The core knows only finite ones."""
+        return math.nan if self._finite_steps.get(learner.learner_id) == 0 else learner.loss
+
+    def before_commit(self, summary: RoundSummary) -> None:
+        """Fixes a round's loss, and leaves the curve's end in the extensions for its record."""
         state = self._deps.core.state
-        if loss is not None:
-            self.current = self.current.with_loss(Point(global_step, state.length.num_tokens, loss))
+        loss = self._loss_of(summary)
+        point = None if loss is None else Point(summary.global_step, state.num_tokens, loss)
+        self._committing = point
+        curves = self.current if point is None else self.current.with_loss(point)
+        rows = (
+            (x.global_step, x.num_tokens, None if math.isnan(x.value) else x.value, x.num_rounds)
+            for x in curves.training
+            if x.global_step > self._stored_steps[0]
+        )
+        state.extensions = replace(state.extensions, losses=tuple(rows))
+
+    def _loss_of(self, summary: RoundSummary) -> float | None:
+        """Returns the median of the contributors' latest losses; a NaN counts as the highest.
+
+        The mean would be dominated by one learner with an extreme loss.
+        """
+        learners = (self._deps.core.state.roster.find(x.learner_id) for x in summary.contributions)
+        latest = (self.latest_loss(x) for x in learners if x is not None)
+        losses = [math.inf if math.isnan(x) else x for x in latest if x is not None]
+        return statistics.median(losses) if losses else None
+
+    @property
+    def round_loss(self) -> float | None:
+        """The loss of the round that was committed last; None unless it has a finite one."""
+        point = self._committing
+        return point.value if point is not None and math.isfinite(point.value) else None
+
+    def on_round(self, fragment: int) -> None:
+        """Adds the loss of the round that was committed last, and is now published."""
+        state = self._deps.core.state
+        if self._committing is not None:
+            self.current = self.current.with_loss(self._committing)
         is_due = fragment == 0 and self._deps.clock() >= self._written_at + _LOSSES_EVERY_S
         if is_due or state.finished:
             self.save_soon()
@@ -122,8 +185,8 @@ class RunCurves:
         curves = self.current
         if self._sketch[0] is not curves:
             few = curves.thin_out(_SKETCH_POINTS, _SKETCH_TOTAL)
-            losses = averaged(curves.losses, _SKETCH_POINTS)
-            self._sketch = curves, curves_to(replace(few, losses=losses))
+            losses = sampled(curves.training, _SKETCH_POINTS)
+            self._sketch = curves, curves_to(replace(few, losses=losses, gaps=()))
         return self._sketch[1]
 
     def save_soon(self) -> None:
@@ -148,7 +211,9 @@ class RunCurves:
             self._written_at = self._deps.clock()
             if self._deps.replicas is not None:
                 self._deps.replicas.leader.send_curves(curves)
-            if not await self._writer.write(curves):
+            if await self._writer.write(curves):
+                self._stored_steps.append(max((x.global_step for x in curves.training), default=0))
+            else:
                 self._written = Curves()  # The next request then tries again.
             this_write.set()
             num_points = len(curves.losses) + sum(map(len, curves.evaluations.values()))

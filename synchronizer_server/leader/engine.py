@@ -307,7 +307,7 @@ class Engine:
             case fx.MergeRound():
                 self.spawn(self.rounds.merge(effect))
             case fx.PersistRound():
-                self.spawn(self.rounds.persist(effect))
+                self._persist(effect)
             case fx.PublishRound():
                 self._publish(effect)
             case fx.RollBackFailed():
@@ -342,13 +342,16 @@ class Engine:
             case fx.DropDonor() | fx.EndRecovery():
                 self.recoveries.carry_out(effect)
 
+    def _persist(self, effect: fx.PersistRound) -> None:
+        self.curves.before_commit(effect.summary)
+        self.spawn(self.rounds.persist(effect))
+
     def _publish(self, effect: fx.PublishRound) -> None:
-        self.rounds.publish(effect)
+        self.rounds.publish(effect, self.curves.round_loss)
         summary = effect.summary
-        loss = self.rounds.loss_of(summary)
-        self.curves.on_round(summary.global_step, summary.fragment, loss)
+        self.curves.on_round(summary.fragment)
         assert self.layout is not None, "a round needs the layout"
-        self.health.on_published(summary, self.layout, loss)
+        self.health.on_published(summary, self.layout)
         self._site_monitor.on_published()
         if effect.summary.fragment == 0:
             self.positions.save_soon()

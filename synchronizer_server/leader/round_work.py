@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 import logging
-import math
-import statistics
 from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason
@@ -187,7 +185,7 @@ class RoundWork:
             retry_after_s=PERSIST_RETRY_S,
         )
 
-    def publish(self, effect: fx.PublishRound) -> None:
+    def publish(self, effect: fx.PublishRound, loss: float | None) -> None:
         """Publishes a persisted round to the watchers, and records it in the journal."""
         summary = effect.summary
         self.deps.committer.publish(summary)
@@ -211,7 +209,7 @@ class RoundWork:
             sync_s=effect.sync_s,
             step_s=summary.step_s,
             measured_h=summary.measured_h,
-            loss=self.loss_of(summary),
+            loss=loss,
             bytes_up=self.totals.bytes_up.total(),
             bytes_down=self.totals.bytes_down.total(),
             **_data(summary),
@@ -241,17 +239,6 @@ class RoundWork:
             self._sources_due_at = state.committed + len(totals) // _SOURCES_PER_ROUND
             named = describe_sources(totals, state.data)
         self.deps.journal.write("account", term=state.term, learners=learners, **named)
-
-    def loss_of(self, summary: fx.RoundSummary) -> float | None:
-        """Returns the median of the contributors' latest losses, or None without any.
-
-        The mean would be dominated by one learner with an extreme loss.
-        """
-        roster = self.deps.core.state.roster
-        learners = [roster.find(c.learner_id) for c in summary.contributions]
-        losses = [x.loss for x in learners if x is not None and x.loss is not None]
-        median = statistics.median(losses) if losses else math.nan
-        return median if math.isfinite(median) else None
 
     async def persist_seed(self) -> None:
         """Persists and replicates the seed. The core retries after a failure."""

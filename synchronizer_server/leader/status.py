@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from statistics import median_low
@@ -245,13 +246,14 @@ def _learners(
         position, stop = positions.get(learner.learner_id, (0, 0))
         work = state.account.of(learner.learner_id).work
         stalled_s = engine.health.stalls.stalled_s(learner.learner_id, now)
+        loss, recent = engine.curves.latest_loss(learner), learner.recent_losses
         yield pb.LearnerStatus(
             learner_id=learner.learner_id,
             incarnation=incarnation_to(learner.incarnation),
             state=str(learner.state),
             shard=learner.shard,
             local_step=learner.local_step,
-            loss=learner.loss,
+            loss=loss,
             tokens_per_second=learner.tokens_per_second if learner.live and not stalled_s else 0.0,
             versions_behind=_versions_behind(engine.updates.global_steps, learner),
             heard_seconds_ago=max(now - learner.last_seen_at, 0.0),
@@ -273,7 +275,7 @@ def _learners(
             quarantine=learner.quarantine,
             protocol_version=learner.protocol,
             stalled_seconds=stalled_s,
-            recent_loss=median_low(learner.recent_losses) if learner.recent_losses else None,
+            recent_loss=median_low(recent) if recent and math.isfinite(loss or 0.0) else loss,
             site=learner.site,
             starting=learner.live and learner.has_never_stepped,
         )

@@ -64,6 +64,8 @@ async def _read(
                 engine.snapshots.on_clock(stream.learner_id, stream.incarnation, message.clock)
             if isinstance(event, ev.StepReported):
                 step = request.inner_step
+                if step.HasField("loss"):
+                    engine.curves.on_loss(stream.learner_id, step.loss)
                 engine.fine_tuning.observe(is_claimed=step.is_fine_tuning)
                 engine.health.on_step(event, step.signals if step.HasField("signals") else None)
                 if step.HasField("loaders"):

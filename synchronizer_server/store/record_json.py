@@ -18,8 +18,10 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from typing import Any, Final, NamedTuple, get_type_hints
+from typing import Annotated, Any, Final, NamedTuple, get_type_hints
 from weakref import WeakValueDictionary
+
+from msgspec import Meta
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.values.canonical import Encoded, canonical_json, canonical_object
@@ -68,6 +70,7 @@ class _Data(NamedTuple):
 
 _Scripts = tuple[tuple[str, Count], ...]
 _TermEnds = tuple[tuple[Count, Count], ...]
+_Losses = tuple[tuple[Count, Count, float | None, Annotated[int, Meta(ge=1)]], ...]
 
 _PLAIN_FIELDS: Final = form_of_fields(RoundRecord, "data", "extensions")
 _PLACES: Final = form_of(Mapping[str, PackedPlaces])
@@ -105,6 +108,7 @@ def record_to_json(record: RoundRecord) -> str:
         "corpus": record.extensions.corpus,
         "scripts": record.extensions.scripts,
         "flattening": record.extensions.flattening if any(record.extensions.flattening) else (),
+        "losses": record.extensions.losses,
     }
     unknown = {key: json.loads(text) for key, text in record.extensions.unknown.items()}
     leases = ",".join([lease.text for lease in unnamed.leases])
@@ -148,6 +152,7 @@ def record_from_dict(value: object) -> RoundRecord:
         flattening=convert(
             extensions.pop("flattening", ["", ""]), tuple[str, str], f"{where}.flattening"
         ),
+        losses=convert(extensions.pop("losses", []), _Losses, f"{where}.losses"),
     )
     try:
         data = _take_data(fields, extensions)

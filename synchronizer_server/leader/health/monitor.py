@@ -151,8 +151,8 @@ class HealthMonitor:
             return
         self._absent_since.setdefault(name, self._state.committed)
 
-    def on_published(self, summary: fx.RoundSummary, layout: Layout, loss: float | None) -> None:
-        """Records a published round with its loss, and looks for a spike."""
+    def on_published(self, summary: fx.RoundSummary, layout: Layout) -> None:
+        """Records a published round, and looks for a spike."""
         state = self._state
         self.peers.on_published(summary, layout)
         self._mistakes.on_published()

@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import math
+from functools import reduce
 from pathlib import Path
 
 import pytest
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.storage.curve_files import decode_curves, encode_curves
-from decoupled_diloco.storage.store_format import seal
+from decoupled_diloco.storage.store_format import seal, unseal
 from decoupled_diloco.values import curves as module
 from decoupled_diloco.values.curves import MAX_NAMES, MAX_POINTS, Curves, Point
 
 STORED = Path(__file__).parents[2] / "compatibility/curves/0.6.0/curves.json"
+STORED_WITH_GAPS = STORED.parents[1] / "gaps/curves.json"
 
 
 @pytest.fixture(autouse=True)
@@ -60,6 +62,29 @@ def test_a_cut_drops_later_points_and_the_curve_goes_on():
     assert curves.with_loss(Point(13, 0, 0.5)).losses[-1].global_step == 13
 
 
+@pytest.mark.parametrize("num_stored", range(17, 24))
+def test_an_ending_completes_an_older_file_whose_last_mean_it_overlaps(num_stored):
+    points = [Point(x, x, math.nan if x in (5, 13, 24) else float(x)) for x in range(1, 25)]
+    whole = reduce(Curves.with_loss, points, Curves())
+    stored = reduce(Curves.with_loss, points[:num_stored], Curves())
+    ending = tuple(x for x in whole.training if x.global_step > 17)
+    assert encode_curves(stored.with_ending(ending)) == encode_curves(whole)
+    assert whole.with_ending(ending[:-1]) is whole
+
+
+def test_an_ending_keeps_a_gap_within_its_first_mean():
+    stored = Curves(losses=(Point(8, 0, 1.0),), gaps=(Point(10, 0, math.nan),))
+    assert stored.with_ending((Point(11, 0, 1.0, 3),)).gaps == stored.gaps
+
+
+def test_gaps_are_stored_in_the_form_that_earlier_releases_read():
+    curves = decode_curves(STORED_WITH_GAPS.read_bytes())
+    assert [str(x.value) for x in curves.training] == ["2.5", "nan", "2.25"]
+    assert not curves.evaluations
+    assert encode_curves(curves) == STORED_WITH_GAPS.read_bytes()
+    assert unseal(encode_curves(curves)).keys() == unseal(STORED.read_bytes()).keys()
+
+
 def test_absurd_values_survive_the_file():
     curves = Curves().with_evaluation(1, 2, {"x": math.inf})
     for step in range(99):
@@ -89,6 +114,7 @@ def test_many_names_share_a_bounded_number_of_points():
 def test_the_stored_format_is_read_and_written_as_recorded():
     curves = decode_curves(STORED.read_bytes())
     assert curves.losses == (Point(1, 64, 2.5), Point(3, 192, 2.25, 2))
+    assert curves.gaps == ()
     assert curves.evaluations["größe"][0] == Point(2, 128, 0.5)
     assert encode_curves(curves) == STORED.read_bytes()
 

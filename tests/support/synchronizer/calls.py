@@ -45,6 +45,15 @@ async def train_rounds(fleet, learner, num_rounds):
         await fleet.committed_is(wanted)
 
 
+async def train_with(fleet, learner, losses):
+    """One round for each loss."""
+    for loss in losses:
+        wanted = fleet.committed + 1
+        await learner.step(loss=loss)
+        await learner.push(await learner.expect("pull"))
+        await fleet.committed_is(wanted)
+
+
 async def silence() -> AsyncIterator[object]:
     """A request stream that never yields a message."""
     await asyncio.Event().wait()

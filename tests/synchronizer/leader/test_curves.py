@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import math
 import threading
+from functools import reduce
 
 import pytest
 
@@ -10,8 +12,9 @@ from benchmarks.harness.polling import until
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.v1 import admin_pb2 as pb
 from decoupled_diloco.values.curves import MAX_EVALUATIONS, MAX_POINTS, Curves, Point
+from synchronizer_server.store.disk import DiskStore
 from tests.support.synchronizer.access_kit import as_, by_agent, seeded
-from tests.support.synchronizer.calls import record_evaluation, train_rounds
+from tests.support.synchronizer.calls import record_evaluation, train_rounds, train_with
 from tests.support.synchronizer.fake_learner import make_settings, refusal, serving
 from tests.support.synchronizer.replication_kit import Lineage, Standby, leading
 
@@ -86,3 +89,46 @@ async def test_the_status_has_a_sketch_unless_it_is_asked_for_every_point():
         assert (sketch[0].global_step, sketch[-1].global_step) == (0, MAX_EVALUATIONS - 1)
         whole = await fleet.admin.GetStatus(pb.GetStatusRequest(lists_curves=True))
         assert len(whole.curves.evaluations[0].points) == MAX_EVALUATIONS
+
+
+async def test_every_published_loss_survives_a_crash_although_no_file_has_it(tmp_path):
+    losses = [3.0, 14.0, math.nan, 2.8]
+    async with serving(settings=ALONE, store=DiskStore(tmp_path, "run")) as fleet:
+        fleet.engine.curves.save_soon = lambda: None
+        await train_with(fleet, *await fleet.seeded("a"), losses)
+    for _ in range(2):
+        async with serving(settings=ALONE, store=DiskStore(tmp_path, "run")) as fleet:
+            points = (await fleet.status()).curves.losses
+            assert [x.value for x in points] == pytest.approx(losses, nan_ok=True)
+            await fleet.engine.curves.flush(60)
+
+
+async def test_a_record_holds_only_the_losses_since_the_write_before_the_last():
+    async with serving(settings=ALONE) as fleet:
+        (a,) = await fleet.seeded("a")
+        for _ in range(3):
+            await train_rounds(fleet, a, 1)
+            await fleet.engine.curves.flush(60)
+        await train_rounds(fleet, a, 1)
+        assert [x[0] for x in fleet.store.cut().record.extensions.losses] == [3, 4]
+
+
+async def test_a_loss_that_is_not_finite_is_shown_as_such_and_warned_of():
+    async with serving(settings=ALONE) as fleet:
+        (a,) = await fleet.seeded("a")
+        await train_with(fleet, a, [3.0, math.inf])
+        status = await fleet.status()
+        assert math.isnan(status.curves.losses[-1].value)
+        assert math.isnan(status.learners[0].recent_loss)
+        assert (status.health.state, status.warnings[0].reason) == ("degraded", "LOSS_NOT_FINITE")
+        await train_with(fleet, a, [2.0])
+        assert (await fleet.status()).health.state == "healthy"
+
+
+async def test_every_point_of_the_sketch_is_a_point_of_the_whole_curve():
+    points = [Point(step, step, 14.0 if step == 700 else 3 / step) for step in range(1, 701)]
+    async with serving() as fleet:
+        whole = fleet.engine.curves.current = reduce(Curves.with_loss, points, Curves())
+        sketch = [(x.global_step, x.value) for x in (await fleet.status()).curves.losses]
+    assert set(sketch) < {(x.global_step, x.value) for x in whole.losses}
+    assert sketch[-1] == (700, 14.0)

@@ -59,6 +59,17 @@ def test_the_ends_of_terms_are_stored_and_validated():
     refused(json.dumps(stored), "record.extensions.term_ends")
 
 
+def test_the_newest_losses_are_stored_taped_and_validated():
+    assert record_from_json(STORED.read_text()).extensions.losses == (), "as in earlier releases"
+    record = replace(EXAMPLE, extensions=Extensions(losses=((5, 50, 2.5, 2), (6, 60, None, 1))))
+    stored = as_dict(record)
+    assert record_from_dict(stored) == record
+    restored = restored_from(record, None, 1)
+    assert input_from_json(input_to_json(Start("", restored))).restored == restored
+    stored["extensions"]["losses"] = [[5, 50, 2.5, 0]]
+    refused(json.dumps(stored), "record.extensions.losses")
+
+
 @pytest.mark.parametrize("keep_named", [True, False])
 def test_a_record_without_its_unnamed_source_keeps_the_rest(keep_named):
     record = record_from_dict(as_dict(drop_data(EXTENDED, keep_named=keep_named)))

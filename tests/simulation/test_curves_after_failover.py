@@ -1,0 +1,25 @@
+"""A standby that takes over knows the loss of every published round."""
+
+from __future__ import annotations
+
+import pytest
+
+from synchronizer_server.leader.curves import RunCurves
+from tests.simulation.simulation_scenarios import directed_fleet
+
+
+@pytest.mark.parametrize("num_rounds", [1, 11])
+def test_the_successor_has_the_whole_curve_twice_in_a_row(num_rounds, monkeypatch):
+    # Simulated learners report no loss.
+    monkeypatch.setattr(RunCurves, "latest_loss", lambda _, learner: float(learner.local_step))
+    with directed_fleet(0, num_learners=2, quorum=1) as fleet:
+        for _ in range(2):
+            leader, standby = fleet.until_healthy()
+            curves = leader.engine.curves
+            wanted = len(curves.current.losses) + num_rounds
+            fleet.until(lambda x=curves, n=wanted: len(x.current.losses) >= n)
+            published = curves.current.losses
+            leader.kill()
+            fleet.until(lambda x=standby: x.engine and x.engine.curves.current)
+            assert standby.engine.curves.current.losses[: len(published)] == published
+            leader.start()
