@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-from collections import deque
 from typing import Final
 
 from decoupled_diloco.settings import RunSettings
 
-_RATE_SYNCS: Final = 4
 _MOST_WHILE_WAITING: Final = 0.02
 
 
@@ -33,16 +31,14 @@ class RunLength:
         self._total_tokens = settings.total_tokens
         self._global_step = global_step
         self._earliest_end = self._latest_end = 0
-        self._recent: deque[tuple[float, int]] = deque(maxlen=_RATE_SYNCS * settings.num_fragments)
         if global_step and 0 < settings.total_tokens <= num_tokens:
             self.last_step = global_step
 
-    def on_published(self, num_tokens: int, num_fragments: int, now: float) -> None:
+    def on_published(self, num_tokens: int, num_fragments: int) -> None:
         """Records that a round was published when ``num_tokens`` tokens had been trained."""
         self._note_backlog(num_tokens, num_fragments)
         self._global_step += 1
         self.num_tokens = num_tokens
-        self._recent.append((now, num_tokens))
 
     def end_at(
         self, global_step: int, num_tokens: int, num_fragments: int, *, has_last_sync: bool
@@ -63,18 +59,6 @@ class RunLength:
     def may_wait(self, num_tokens: int) -> bool:
         """Whether a round may still wait for late learners, while others use up the tokens."""
         return not 0 < _MOST_WHILE_WAITING * self._total_tokens <= num_tokens - self.num_tokens
-
-    def seconds_left(self, num_tokens: int, now: float) -> float | None:
-        """Returns the time until the run's end at the recent rate; None if either is unknown."""
-        if len(self._recent) < 2:
-            return None
-        since, before = self._recent[0]
-        if self.last_step is not None:
-            round_s = (now - since) / (len(self._recent) - 1)
-            return max(self.last_step - self._global_step, 0) * round_s
-        if not self._total_tokens or num_tokens <= before:
-            return None
-        return max(self._total_tokens - num_tokens, 0) * (now - since) / (num_tokens - before)
 
     def _note_backlog(self, num_tokens: int, num_fragments: int) -> None:
         """Delays the end by a sync if over a sync's tokens were trained since the last round.

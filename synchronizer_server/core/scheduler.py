@@ -469,7 +469,7 @@ class Scheduler:
         state.rounds.remove(round_)
         state.early.pop(round_.global_step, None)  # A rollback has left it empty.
         state.committed = round_.global_step
-        state.length.on_published(state.num_tokens, state.num_fragments, now)
+        state.length.on_published(state.num_tokens, state.num_fragments)
         sync_s = now - round_.grace_ended_at
         if round_.rolled_back:
             state.lineage.restart(round_.fragment, round_.version)

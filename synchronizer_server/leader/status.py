@@ -13,6 +13,7 @@ from decoupled_diloco.v1 import admin_pb2 as pb
 from decoupled_diloco.values.counts import MAX_COUNT
 from decoupled_diloco.values.data_sources import ENDLESS
 from synchronizer_server.core.data.records import DataTotals
+from synchronizer_server.core.health.verdict import State
 from synchronizer_server.core.pacing import Pace
 from synchronizer_server.core.roster import Learner
 from synchronizer_server.core.rounds import Round
@@ -43,6 +44,8 @@ def status_message(
     state = engine.core.state
     now = engine.deps.clock()
     waits = [(name_shards(engine.deps, x), seconds) for x, seconds in engine.core.waits(now)]
+    verdict = judge_engine(engine, [wait for wait, _ in waits], now)
+    is_merging = verdict.state in {State.HEALTHY, State.DEGRADED}
     return pb.GetStatusResponse(
         run_id=state.settings.run_id,
         claim=engine.claim(),
@@ -51,7 +54,7 @@ def status_message(
         total_global_steps=state.settings.total_global_steps,
         total_tokens=state.settings.total_tokens,
         num_tokens=state.num_tokens,
-        seconds_left=_seconds_left(engine, now),
+        seconds_left=_seconds_left(engine) if is_merging else None,
         passes=_passes(engine) if state.settings.epochs else None,
         quorum=state.quorum,
         is_fine_tuning=spares_flattening(state),
@@ -72,7 +75,7 @@ def status_message(
         warnings=engine.deps.warnings.to_messages(),
         sites=_sites(engine),
         curves=engine.curves.sketch(),
-        health=health_to(judge_engine(engine, [wait for wait, _ in waits], now)),
+        health=health_to(verdict),
     )
 
 
@@ -88,11 +91,15 @@ def _waits(engine: Engine, of_core: Sequence[tuple[Waiting, float]], now: float)
     return waits
 
 
-def _seconds_left(engine: Engine, now: float) -> float | None:
+def _seconds_left(engine: Engine) -> float | None:
     state = engine.core.state
-    if state.settings.has_end:
-        return state.length.seconds_left(state.num_tokens, now)
-    estimates = engine.health.seconds_to_limits(), _seconds_of_passes(engine)
+    if (last_step := state.length.last_step) is not None:
+        round_s = engine.timings.usual_round_s(state.pace.round_s())
+        return max(last_step - state.committed, 0) * round_s
+    rate = sum(x.tokens_per_second for x in state.roster.live())
+    if total := state.settings.total_tokens:
+        return max(total - state.num_tokens, 0) / rate if rate else None
+    estimates = engine.health.seconds_to_limits(), _seconds_of_passes(engine, rate)
     return min((x for x in estimates if x is not None), default=None)
 
 
@@ -101,11 +108,10 @@ def _passes(engine: Engine) -> pb.PassesStatus:
     return pb.PassesStatus(num_samples=num_samples, total_samples=total_samples)
 
 
-def _seconds_of_passes(engine: Engine) -> float | None:
+def _seconds_of_passes(engine: Engine, rate: float) -> float | None:
     """Returns the time that the remaining samples take at the live learners' rate of tokens."""
     state = engine.core.state
     done, total = engine.meetings.count_samples()
-    rate = sum(x.tokens_per_second for x in state.roster.live())
     # A branch's samples include its parent's, unless its data is new.
     has_new_data = engine.fine_tuning.has_own_schedule
     num_tokens = state.account.num_trained if has_new_data else state.num_tokens

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
+from statistics import fmean, median_low
 from typing import Final
 
 from prometheus_client import Histogram
@@ -27,6 +28,8 @@ _BUCKETS_S: Final = (
     *(0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5),
     *(1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 120.0, 300.0),
 )
+_PACE_ROUNDS: Final = 64
+_OUTAGE_ROUNDS: Final = 5
 _RECENT_ROUNDS: Final = 9
 
 INTERVAL_S: Final = 1.0
@@ -117,6 +120,7 @@ class Timings:
         newest: the newest round that was published.
         published_at: when that was, seconds of the monotonic clock.
         recent_syncs_s: the ``sync`` of the last few rounds, seconds.
+        recent_gaps_s: the times between the last rounds' publications, seconds.
         writing_since: when the current write of a round or the seed began; None without one.
         store_failure: why the last write to the store failed; None if it succeeded.
         membership_failure: why the last membership call failed; None if it succeeded.
@@ -134,6 +138,7 @@ class Timings:
     newest: RoundSummary | None = None
     published_at: float | None = None
     recent_syncs_s: deque[float] = field(default_factory=lambda: deque(maxlen=_RECENT_ROUNDS))
+    recent_gaps_s: deque[float] = field(default_factory=lambda: deque(maxlen=_PACE_ROUNDS))
     writing_since: float | None = None
     store_failure: Reason | None = None
     membership_failure: Reason | None = None
@@ -159,7 +164,14 @@ class Timings:
         self.sync.observe(sync_s)
         self.recent_syncs_s.append(sync_s)
         self.newest = summary
+        if self.published_at is not None:
+            self.recent_gaps_s.append(now - self.published_at)
         self.published_at = now
+
+    def usual_round_s(self, planned_s: float) -> float:
+        """Returns the time per round in seconds, without outages and the rush that follows them."""
+        limit_s = _OUTAGE_ROUNDS * max(planned_s, median_low(self.recent_gaps_s or [0.0]))
+        return max(planned_s, fmean([x for x in self.recent_gaps_s if x <= limit_s] or [0.0]))
 
     def histograms(self) -> dict[str, Histogram]:
         """Returns the histograms by metric name."""

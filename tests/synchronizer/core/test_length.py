@@ -4,7 +4,6 @@ import pytest
 
 from synchronizer_server.core import effects as ef
 from synchronizer_server.core import events as ev
-from synchronizer_server.core.length import RunLength
 from synchronizer_server.core.state import Restored
 from tests.support.core.script import ACTIONS, TOKENS, Script, only, settings
 
@@ -134,22 +133,6 @@ def test_a_new_leader_reads_from_the_record_whether_the_run_is_complete(inherite
     )
     state = Script(settings(total_tokens=1000), restored=restored, term=2).core.state
     assert (state.finished, state.progress.num_tokens) == (is_finished, 600 + inherited)
-
-
-def test_the_time_left_to_a_last_global_step_follows_the_recent_rounds():
-    length = RunLength(settings(total_global_steps=100))
-    for now in (*range(0, 200, 10), *range(200, 220)):
-        length.on_published(0, 4, now)
-    assert length.seconds_left(0, 219) == pytest.approx(60)
-
-
-def test_the_time_left_follows_the_recent_rate():
-    script = fleet(1000)
-    state = script.core.state
-    assert state.length.seconds_left(state.num_tokens, script.now) == pytest.approx(48, rel=0.1)
-    script.close("b")
-    train(script, "a", steps=20)
-    assert state.length.seconds_left(state.num_tokens, script.now) == pytest.approx(94, rel=0.1)
 
 
 def test_the_wait_for_a_late_learner_does_not_use_up_a_short_run():
