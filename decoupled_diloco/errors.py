@@ -362,6 +362,11 @@ class Reason(StrEnum):
 
     Remedy: Check its link, its disk and its shards, or set `slow_standby` to `drop`.
     """
+    SHARED_NODE = "SHARED_NODE"
+    """The leader and its standby run on the same Kubernetes node.
+
+    Remedy: Delete the standby's pod once another node is free.
+    """
     STANDBY_DROPPED = "STANDBY_DROPPED"
     """A slow standby is kept out of the in-sync set, so it cannot take over.
 
@@ -573,6 +578,7 @@ CATALOGUE: Final[dict[Reason, Handling]] = {
     Reason.FRAGMENTS_UNMERGED: _DROPPED,
     Reason.ENDED_EARLY: _REFUSED,
     Reason.STANDBY_SLOW: _DROPPED,
+    Reason.SHARED_NODE: _DROPPED,
     Reason.STANDBY_DROPPED: _DROPPED,
     Reason.LINK_SLOW: _DROPPED,
     Reason.SHARD_SLOW: _DROPPED,

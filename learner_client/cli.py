@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import socket
+import traceback
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -19,10 +20,12 @@ from decoupled_diloco.config.loading import (
     click_options,
     load_settings,
 )
+from decoupled_diloco.errors import DilocoError
 from decoupled_diloco.rpc.channel import tune_allocator
 from decoupled_diloco.telemetry.logs import configure_logging
 from learner_client.config.settings import EvaluatorSettings, LearnerSettings
 from learner_client.launcher.container import run_command
+from learner_client.monitoring.failures import tell_hub
 from learner_client.train.stopping import stop_on_signals
 
 T = TypeVar("T")
@@ -60,9 +63,15 @@ def train_command(config_file: Path | None, **flags: object) -> int:
 
     given = frozenset(name for name, origin in loaded.origins.items() if origin != "default")
     settings = enrolled(settings, has_address="address" in given)
-    if settings.command.strip():
-        return run_command(settings, given)
-    return train(settings, stop)
+    try:
+        return run_command(settings, given) if settings.command.strip() else train(settings, stop)
+    except DilocoError as error:
+        tell_hub(settings, error.exit_code, str(error))
+        raise
+    except Exception as error:
+        cause = f"{type(error).__name__}: {error}"
+        tell_hub(settings, 1, cause, traceback.format_exc().splitlines())
+        raise
 
 
 @cli.command("evaluate")

@@ -82,6 +82,9 @@ class ReplicateHello(_message.Message):
     KEEPS_CURVES_FIELD_NUMBER: _builtins.int
     MAX_CURVE_NAMES_FIELD_NUMBER: _builtins.int
     MAX_ENTRIES_FIELD_NUMBER: _builtins.int
+    ADDRESS_FIELD_NUMBER: _builtins.int
+    NODE_FIELD_NUMBER: _builtins.int
+    STORE_FAILURE_FIELD_NUMBER: _builtins.int
     run_id: _builtins.str
     """Run to follow."""
     standby_id: _builtins.str
@@ -112,6 +115,12 @@ class ReplicateHello(_message.Message):
     """Read only by release 0.8.0."""
     max_entries: _builtins.int
     """Read only by release 0.8.0, but an older standby is recognized by its absence."""
+    address: _builtins.str
+    """The address that it advertises, by which the status names it."""
+    node: _builtins.str
+    """The Kubernetes node on which it runs; empty if that is unknown."""
+    store_failure: _builtins.str
+    """Reason code of its last write to the store, if that has failed."""
     @_builtins.property
     def held(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.FragmentVersion]:
         """The fragment versions that it holds."""
@@ -139,10 +148,13 @@ class ReplicateHello(_message.Message):
         keeps_curves: _builtins.bool = ...,
         max_curve_names: _builtins.int = ...,
         max_entries: _builtins.int = ...,
+        address: _builtins.str = ...,
+        node: _builtins.str = ...,
+        store_failure: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applies_log", b"applies_log", "claim", b"claim", "held", b"held", "keeps_buffers", b"keeps_buffers", "keeps_curves", b"keeps_curves", "keeps_positions", b"keeps_positions", "max_curve_names", b"max_curve_names", "max_entries", b"max_entries", "newest_protocol_version", b"newest_protocol_version", "nonce", b"nonce", "num_shards", b"num_shards", "proof", b"proof", "protocol_version", b"protocol_version", "run_id", b"run_id", "standby_id", b"standby_id", "transfer_id", b"transfer_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "applies_log", b"applies_log", "claim", b"claim", "held", b"held", "keeps_buffers", b"keeps_buffers", "keeps_curves", b"keeps_curves", "keeps_positions", b"keeps_positions", "max_curve_names", b"max_curve_names", "max_entries", b"max_entries", "newest_protocol_version", b"newest_protocol_version", "node", b"node", "nonce", b"nonce", "num_shards", b"num_shards", "proof", b"proof", "protocol_version", b"protocol_version", "run_id", b"run_id", "standby_id", b"standby_id", "store_failure", b"store_failure", "transfer_id", b"transfer_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -376,6 +388,8 @@ class ReplicaState(_message.Message):
 
     IN_SYNC_FIELD_NUMBER: _builtins.int
     NUM_CALLERS_NEEDED_FIELD_NUMBER: _builtins.int
+    IS_RUN_COMPLETE_FIELD_NUMBER: _builtins.int
+    PAGE_PORT_FIELD_NUMBER: _builtins.int
     in_sync: _builtins.bool
     """True while the leader publishes a round only after this standby has acknowledged it, or after
     removing the standby from the in-sync set in Redis.
@@ -384,15 +398,21 @@ class ReplicaState(_message.Message):
     """Set while the leader is stalled: how many learners must be asking the standby for a leader
     before it offers to lead.
     """
+    is_run_complete: _builtins.bool
+    """True while the run is complete."""
+    page_port: _builtins.int
+    """The port of the leader's status page; 0 without one."""
     def __init__(
         self,
         *,
         in_sync: _builtins.bool = ...,
         num_callers_needed: _builtins.int | None = ...,
+        is_run_complete: _builtins.bool = ...,
+        page_port: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_num_callers_needed", b"_num_callers_needed", "num_callers_needed", b"num_callers_needed"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_num_callers_needed", b"_num_callers_needed", "in_sync", b"in_sync", "num_callers_needed", b"num_callers_needed"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_num_callers_needed", b"_num_callers_needed", "in_sync", b"in_sync", "is_run_complete", b"is_run_complete", "num_callers_needed", b"num_callers_needed", "page_port", b"page_port"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__num_callers_needed: _TypeAlias = _typing.Literal["num_callers_needed"]  # noqa: Y015
     _WhichOneofArgType__num_callers_needed: _TypeAlias = _typing.Literal["_num_callers_needed", b"_num_callers_needed"]  # noqa: Y015

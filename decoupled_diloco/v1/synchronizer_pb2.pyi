@@ -3076,7 +3076,7 @@ class LeaveRequest(_message.Message):
     """With `failed_on`: the inner steps that this process had taken."""
     @_builtins.property
     def incarnation(self) -> _types_pb2.Incarnation:
-        """Its incarnation."""
+        """Its incarnation. Without one, the call only delivers the warning LEARNER_FAILED."""
 
     @_builtins.property
     def clock(self) -> _types_pb2.Clock:

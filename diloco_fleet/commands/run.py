@@ -88,6 +88,7 @@ from diloco_fleet.run_files import (
 from diloco_fleet.view.director import Director, describe_layout
 from diloco_fleet.view.live import pages_line
 from diloco_fleet.view.screen import Screen, open_screen
+from learner_client.monitoring.failures import report_failure
 from synchronizer_server.membership.redis_address import require_secure_redis
 
 _MAIN_OPTIONS = (
@@ -387,6 +388,7 @@ def _make_supervisor(
         gives_up=lambda num_learners: _gives_up(resolved, poller, num_learners),
         ends_with_commands=bool(resolved.command) and not resolved.run.value.has_end,
         after_training=FinalSnapshot(plan.address, journal.warn).poll,
+        on_failure=partial(report_failure, plan.address, PLAINTEXT),
     )
 
 

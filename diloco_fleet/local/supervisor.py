@@ -20,6 +20,7 @@ from typing import Final
 from decoupled_diloco.errors import (
     CATALOGUE,
     EXIT_OK,
+    EXIT_RETRY,
     EXIT_TERMINATED,
     EXIT_TOLD_TO_LEAVE,
     DilocoError,
@@ -178,6 +179,7 @@ class Supervisor:
         ends_with_commands: whether the run is complete once all commands have ended by themselves.
         after_training: is polled until it returns True, before the synchronizers of a run stop
             whose learners have all finished.
+        on_failure: gets the name, the cause and the last output of a learner that has failed.
     """
 
     def __init__(
@@ -192,6 +194,7 @@ class Supervisor:
         gives_up: Callable[[int], bool] = lambda _: False,
         ends_with_commands: bool = False,
         after_training: Callable[[], bool] = lambda: True,
+        on_failure: Callable[[str, str, list[str]], None] = lambda *_: None,
     ) -> None:
         def supervised(*specs: ProcessSpec | None, policy: RestartPolicy = policy) -> list[Process]:
             return [Process(spec, policy) for spec in specs if spec is not None]
@@ -214,6 +217,7 @@ class Supervisor:
         self._ends_with_commands = ends_with_commands
         self._after_training = after_training
         self._leader = leader
+        self._on_failure = on_failure
         self._started = time.time()
         self._stages: list[Callable[[float], bool]] = []
         self._num_requests = 0
@@ -321,6 +325,9 @@ class Supervisor:
             exit_code=process.exit_code,
             state=process.state.value,
         )
+        is_own = process.exit_code not in (*_CLEAN_STOP_CODES, EXIT_RETRY, -signal.SIGKILL)
+        if is_own and process in self._learners and process.state in (State.WAITING, State.FAILED):
+            self._on_failure(process.name, how + detail, process.attempt.log_tail())
 
     def _obey_requests(self) -> None:
         if self._num_requests > 1 and not self._killed:

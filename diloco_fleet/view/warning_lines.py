@@ -10,7 +10,7 @@ _MAX_LISTED: Final = 5
 
 
 def warning_line(warning: admin_pb2.RunWarning) -> str:
-    """Describes one warning."""
+    """Describes one warning, without the output that it may quote."""
     return f"resolved: {_head(warning)}" if warning.resolved else _full_line(warning)
 
 
@@ -20,7 +20,8 @@ def _head(warning: admin_pb2.RunWarning) -> str:
 
 
 def _full_line(warning: admin_pb2.RunWarning) -> str:
-    return f"warning: {_head(warning)}: {warning.message}"
+    cause = warning.message.partition("\n")[0]
+    return f"warning: {_head(warning)}: {cause}"
 
 
 def warning_lines(status: admin_pb2.GetStatusResponse) -> list[str]:
@@ -29,6 +30,9 @@ def warning_lines(status: admin_pb2.GetStatusResponse) -> list[str]:
     lines = [warning_line(x) for x in ordered[-_MAX_LISTED:]]
     if num_more := len(ordered) - len(lines):
         lines.append(f"`diloco status --json` lists {num_more} more")
+    if quoting := [x for x in ordered if not x.resolved and "\n" in x.message]:
+        lines.append(f"the last output of {quoting[-1].subject}:")
+        lines += [f"  | {line}" for line in quoting[-1].message.split("\n")[1:]]
     return lines
 
 

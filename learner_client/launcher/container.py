@@ -34,7 +34,7 @@ from decoupled_diloco.errors import (
     Reason,
     UsageError,
 )
-from decoupled_diloco.processes import adopt_orphans, end_descendants
+from decoupled_diloco.processes import adopt_orphans, describe_exit, end_descendants
 from learner_client.config.command_line import split_command
 from learner_client.config.settings import LearnerSettings
 from learner_client.launcher.attempt import Attempt
@@ -42,8 +42,9 @@ from learner_client.launcher.elastic import ElasticNode
 from learner_client.launcher.environment import EXIT_S, command_variables, setting_variables
 from learner_client.launcher.machines import Machines
 from learner_client.launcher.old_island import wait_for_old_island
-from learner_client.launcher.output import failure_in, has_lost_rendezvous, spans_machines
+from learner_client.launcher.output import failure_in, has_lost_rendezvous, spans_machines, tail_of
 from learner_client.launcher.verdict import judge
+from learner_client.monitoring.failures import tell_hub
 
 logger = logging.getLogger(__name__)
 
@@ -164,6 +165,10 @@ def _run_here(
     if verdict.error is not None:
         raise verdict.error
     result = verdict.exit_code
+    if code:
+        # After a signal, the last line is whatever the command happened to print.
+        why = f": {failure.error}" if failure.error and code > 0 else ""
+        tell_hub(settings, result, describe_exit(code) + why, tail_of(output))
     # Only the machine of rank 0 has a journal.
     if result == EXIT_OK and settings.integration and not (progress.joined or has_remote_ranks):
         raise UsageError(

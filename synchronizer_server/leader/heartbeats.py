@@ -9,6 +9,7 @@ from decoupled_diloco.errors import DilocoError
 from decoupled_diloco.telemetry.logs import ChangeLogger
 from synchronizer_server.core.roster import Learner, LearnerState
 from synchronizer_server.leader.engine import Engine
+from synchronizer_server.leader.laggards import warn_of_standbys
 from synchronizer_server.membership.base import Membership
 
 logger = logging.getLogger(__name__)
@@ -23,6 +24,7 @@ async def run_heartbeats(engine: Engine, membership: Membership) -> None:
     changes = ChangeLogger(logger)
     while True:
         await asyncio.sleep(settings.heartbeat_interval_s)
+        warn_of_standbys(engine.deps)
         try:
             await beat(engine, membership)
         except DilocoError as error:

@@ -179,7 +179,11 @@ class JoinHandler:
             return packed(response) if is_packed else response
 
     async def leave(self, request: pb.LeaveRequest) -> pb.LeaveResponse:
-        """Removes a learner that leaves the run."""
+        """Removes a learner that leaves the run, or takes its launcher's notice of a failure."""
+        if not request.HasField("incarnation") and request.warnings:
+            name = check_id(request.learner_id, "learner_id")
+            self._engine.deps.warnings.warn_of_failure(name, request.warnings[0].message)
+            return pb.LeaveResponse()
         incarnation = incarnation_from(request.incarnation)
         learner = require_current(self._engine, request.learner_id, incarnation)
         for warning in request.warnings:

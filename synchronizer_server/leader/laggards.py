@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from decoupled_diloco.errors import Reason
+from decoupled_diloco.errors import Reason, reason_of
+from synchronizer_server.core.health.verdict import describe_store_failure
 from synchronizer_server.core.replication import ReplicationCore
 from synchronizer_server.core.waits import Waiting
 from synchronizer_server.leader.dependencies import Dependencies
+from synchronizer_server.replication.messages import own_node
 from synchronizer_server.shards.lateness import shard_warnings
 
 
@@ -18,6 +20,25 @@ def warn_of_laggards(deps: Dependencies) -> None:
         found |= _standby_warnings(deps.replicas.core)
     reasons = Reason.SHARD_STALLED, Reason.SHARD_SLOW, Reason.STANDBY_SLOW, Reason.STANDBY_DROPPED
     deps.warnings.keep_open(reasons, found)
+
+
+def warn_of_standbys(deps: Dependencies) -> None:
+    """Warns of standbys that cannot write, and of a node whose loss would take them all."""
+    if deps.replicas is None:
+        return
+    hellos = deps.replicas.leader.hellos.values()
+    members = deps.replicas.core.members
+    found = {}
+    for hello in hellos:
+        if hello.store_failure and hello.standby_id not in members:
+            text = f"it cannot take over, because {describe_store_failure(hello.store_failure)}"
+            found[reason_of(hello.store_failure), f"standby {hello.address}"] = text
+    if (node := own_node()) and {x.node for x in hellos if x.standby_id in members} == {node}:
+        found[Reason.SHARED_NODE, "hub"] = (
+            f"the leader and its standby both run on node {node}, whose loss would stop the "
+            "merging. Delete the standby's pod once another node is free"
+        )
+    deps.warnings.keep_open((Reason.DISK_FULL, Reason.STORAGE_FAILED, Reason.SHARED_NODE), found)
 
 
 def name_shards(deps: Dependencies, wait: Waiting) -> Waiting:

@@ -23,9 +23,11 @@ from typing import Final, NoReturn
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, reach
+from decoupled_diloco.rpc.channel import parse_address
 from decoupled_diloco.rpc.claims import Claim
 from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.settings import RunSettings
+from decoupled_diloco.v1.replication_pb2 import ReplicaState
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.election import NO_RECORD, Role
 from synchronizer_server.election.leadership import STOPPING, Leadership
@@ -127,6 +129,10 @@ class Node:
         if self._copy is None or self.assembled is not None or self._copy.why_not_ready:
             return None
         return None if self._copy.position == NO_RECORD else self._resources.store.cut()
+
+    def leader_page_port(self) -> int:
+        """Returns the port of another synchronizer's status page, if that one leads; else 0."""
+        return 0 if self._copy is None else self._copy.leader_page_port
 
     def store_hang(self) -> str:
         """Describes a job of the store that hangs; empty if none does."""
@@ -294,6 +300,11 @@ class Node:
             )
             state = engine.core.state
             deps.replicas.barrier.is_ending = lambda: state.finished or state.draining
+            page = self._settings.http_address
+            deps.replicas.leader.news = lambda: ReplicaState(
+                is_run_complete=state.finished or state.have_passes_ended(deps.clock()),
+                page_port=parse_address(page).port if page else 0,
+            )
             engine.spawn(deps.replicas.run())
         if deps.tape is not None:
             engine.spawn(deps.tape.run(engine.send_to))

@@ -174,6 +174,7 @@ class StandbyCopy:
             standby_id=self._election.identity.store_id,
             heard=self._election.leadership.on_claim,
             key=self._election.key,
+            address=self._election.address,
             security=self._resources.security,
             on_change=self._changed,
             on_notice=self.offers.on_notice,
@@ -211,6 +212,11 @@ class StandbyCopy:
     def position(self) -> tuple[int, int]:
         """Term and global step of the newest complete cut."""
         return self._follower.persisted or NO_RECORD
+
+    @property
+    def leader_page_port(self) -> int:
+        """The port of the status page of the leader that is followed; 0 if it is unknown."""
+        return self._follower.notice.page_port if self._follower.streaming else 0
 
     def silent_s(self) -> float | None:
         """Returns the seconds since the leader was last seen; None if it never was."""
@@ -282,4 +288,6 @@ class StandbyCopy:
             is_elected=core.role is Role.LEADING,
             is_new=self._follower.record is None and leadership.waiting_seconds() < PATIENCE_S,
             store_hang=self._resources.store_hang(),
+            store_failure=self._follower.store_failure,
+            is_complete=self._follower.notice.is_run_complete,
         )

@@ -79,6 +79,7 @@ from synchronizer_server.replication.messages import (
     check_num_shards,
     check_settings,
     description_from,
+    own_node,
 )
 from synchronizer_server.replication.outbox import MAX_RECORDS
 from synchronizer_server.replication.staging import RecordStager, Transfer, WarmStates
@@ -113,6 +114,7 @@ class Follower:
         runner: runs the store.
         settings: settings of the run; the leader's must be the same.
         standby_id: id of this store.
+        address: the address that this process advertises.
         heard: records the leader's claim; returns whether it is valid for this run.
         key: both sides of a stream prove that they hold it.
         security: how connections are protected.
@@ -126,6 +128,8 @@ class Follower:
         streaming: True while a leader's stream is open and the run has been identified.
         in_sync: the leader's last notice. It outlasts the stream, because it decides whether this
             store may take over. A new stream resets it to False.
+        notice: the whole of that notice.
+        store_failure: reason code of the last write to the store; empty if it succeeded.
         has_caught_up: whether a leader's newest record has been stored since the start.
         claim: claim of the leader that was last followed.
         description: the stored description of the run.
@@ -143,6 +147,7 @@ class Follower:
         standby_id: str,
         heard: Callable[[Claim], bool],
         key: bytes,
+        address: str = "",
         security: Security = PLAINTEXT,
         on_change: Callable[[], None] = lambda: None,
         on_notice: Callable[[int | None], bool] = lambda _: False,
@@ -155,6 +160,7 @@ class Follower:
         self._runner = runner
         self._settings = settings
         self._standby_id = standby_id
+        self._address = address
         self._heard = heard
         self._key = key
         self._security = security
@@ -174,6 +180,8 @@ class Follower:
         self._large_tensor = asyncio.Event()
         self.streaming = False
         self.in_sync = self.has_caught_up = False
+        self.notice = pb.ReplicaState()
+        self.store_failure = ""
         self.claim: Claim | None = None
         self.description: RunDescription | None = None
         self.layout: Layout | None = None
@@ -248,6 +256,10 @@ class Follower:
         except grpc.aio.AioRpcError as error:
             # Even a closed channel keeps connecting while an error refers to its call.
             failed = error_from_rpc(error)
+        except DilocoError as error:
+            if error.reason in {Reason.DISK_FULL, Reason.STORAGE_FAILED}:
+                self.store_failure = error.reason
+            raise
         finally:
             if self._stager is not None:
                 self._stager.close()
@@ -437,6 +449,9 @@ class Follower:
             newest_protocol_version=spoken.newest_on_wire,
             num_shards=self._fragments.num_shards,
             transfer_id=self._stripes.transfer_id,
+            address=self._address,
+            node=own_node(),
+            store_failure=self.store_failure,
         )
         return with_flags(hello)
 
@@ -539,6 +554,7 @@ class Follower:
 
     async def _take_notice(self, call: Call, notice: pb.ReplicaState) -> None:
         self.in_sync = notice.in_sync
+        self.notice = notice
         self._on_change()
         is_stalled = notice.HasField("num_callers_needed")
         offers_to_lead = self._on_notice(notice.num_callers_needed if is_stalled else None)
@@ -579,6 +595,7 @@ class Follower:
         reach(FaultPoint.BEFORE_ACKNOWLEDGE)
         await self._fragments.commit(record)
         self.has_caught_up = True
+        self.store_failure = ""
         self._progress.acknowledged()
         ack = pb.ReplicateAck(term=record.term, global_step=record.global_step)
         await self._write(call, pb.ReplicateRequest(ack=ack))

@@ -199,6 +199,8 @@ class ReplicationLeader:
         num_unproven: number of hellos that failed authentication.
         num_callers_needed: `Stall.num_callers_needed` while the leader is stalled, and else None.
         protocols: the protocol version of each connected standby.
+        hellos: the newest hello of each standby, by its address.
+        news: returns the fields of a notice that only a standby's status shows.
         stripes: the streams that stripes may join. The engine's watchers share this registry.
     """
 
@@ -234,6 +236,8 @@ class ReplicationLeader:
         self.num_unproven = 0
         self.num_callers_needed: int | None = None
         self.protocols: dict[str, int] = {}
+        self.hellos: dict[str, pb.ReplicateHello] = {}
+        self.news: Callable[[], pb.ReplicaState] = pb.ReplicaState
         self.stripes = StripedWatches()
 
     # -- messages to the standbys -----------------------------------------------------------------
@@ -376,6 +380,7 @@ class ReplicationLeader:
         outbox = Outbox(standby_id, held, behind=self._newest is not None)
         self._outboxes[standby_id] = outbox
         self.protocols[standby_id] = protocol
+        self.hellos[hello.address] = hello
         self._events.connected(standby_id)
         return outbox
 
@@ -488,7 +493,9 @@ class ReplicationLeader:
                     yield self._notice(in_sync=in_sync)
 
     def _notice(self, *, in_sync: bool) -> pb.ReplicateResponse:
-        return state_message(in_sync=in_sync, num_callers_needed=self.num_callers_needed)
+        notice = state_message(in_sync=in_sync, num_callers_needed=self.num_callers_needed)
+        notice.state.MergeFrom(self.news())
+        return notice
 
     def _known(self) -> Persisted:
         assert self._newest is not None, "a record was sent"

@@ -8,6 +8,7 @@ Each of these is a header and chunks of at most 1 MiB.
 from __future__ import annotations
 
 import asyncio
+import os
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import asdict, dataclass
@@ -156,6 +157,11 @@ def state_message(*, in_sync: bool, num_callers_needed: int | None = None) -> pb
     """Notifies a standby whether it is in sync, and of a stall; see `Stall.num_callers_needed`."""
     state = pb.ReplicaState(in_sync=in_sync, num_callers_needed=num_callers_needed)
     return pb.ReplicateResponse(state=state)
+
+
+def own_node() -> str:
+    """Returns the Kubernetes node of this process, as the chart passes it; empty elsewhere."""
+    return os.environ.get("KUBERNETES_NODE_NAME", "")
 
 
 def record_message(claim: Claim, record: RoundRecord, num_tensors: int) -> pb.ReplicateResponse:

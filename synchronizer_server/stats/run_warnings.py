@@ -14,7 +14,7 @@ from typing import Final
 
 from decoupled_diloco.errors import Reason
 from decoupled_diloco.telemetry.journal import Journal
-from decoupled_diloco.text import printable
+from decoupled_diloco.text import MAX_OUTPUT_CHARS, printable
 from decoupled_diloco.v1 import admin_pb2
 
 logger = logging.getLogger(__name__)
@@ -31,6 +31,7 @@ _EVENTS: Final = frozenset({Reason.FRESH_STATE, Reason.WEIGHTS_REPLACED, Reason.
 @dataclass(slots=True)
 class _Warning:
     message: str = ""
+    output: str = ""
     global_step: int = 0
     raised_at: float = 0.0
     written_at: float = 0.0
@@ -59,13 +60,14 @@ class RunWarnings:
         self._global_step = global_step
         self._warnings: dict[tuple[Reason, str], _Warning] = {}
 
-    def warn(self, reason: Reason, subject: str, message: str) -> None:
+    def warn(self, reason: Reason, subject: str, message: str, output: str = "") -> None:
         """Lists, logs and journals a warning. One that keeps repeating is written once a minute.
 
         Args:
             reason: its code.
             subject: a learner id, or a part of the run such as ``snapshot``.
             message: the cause and the remedy.
+            output: lines of a process, which the status shows below the message.
         """
         now = self._clock()
         warning = self._warnings.pop((reason, subject), None) or _Warning()
@@ -75,6 +77,7 @@ class RunWarnings:
         is_news = warning.is_resolved or warning.count < _ALWAYS_WRITTEN
         one_line = " ".join(message[:MAX_MESSAGE_CHARS].split())
         warning.message = printable(one_line)[:MAX_MESSAGE_CHARS]
+        warning.output = printable(output[-MAX_OUTPUT_CHARS:])[-MAX_OUTPUT_CHARS:]
         warning.global_step = self._global_step()
         warning.raised_at = now
         warning.is_resolved = False
@@ -83,7 +86,21 @@ class RunWarnings:
         if is_news or now >= warning.written_at + _REPEAT_AFTER_S:
             warning.written_at = now
             logger.warning("%s: %s: %s", subject, reason, warning.message)
-            self._write("warning", reason, subject, message=warning.message)
+            quoted = {"output": warning.output} if output else {}
+            self._write("warning", reason, subject, message=warning.message, **quoted)
+
+    def warn_of_failure(self, learner_id: str, notice: str) -> None:
+        """Warns of a failed learner, given a line with the cause and then its last output."""
+        cause, _, output = notice.partition("\n")
+        self.warn(Reason.LEARNER_FAILED, learner_id, cause, output)
+
+    def failures(self) -> dict[str, str]:
+        """Returns the cause of each learner's failure that is not resolved, the newest last."""
+        return {
+            subject: x.message
+            for (reason, subject), x in self._warnings.items()
+            if reason is Reason.LEARNER_FAILED and not x.is_resolved
+        }
 
     def resolve(self, reason: Reason, subject: str) -> None:
         """Marks a warning as resolved, if there is one. It stays in the list."""
@@ -137,7 +154,7 @@ class RunWarnings:
             admin_pb2.RunWarning(
                 reason=str(reason),
                 subject=subject,
-                message=x.message,
+                message=f"{x.message}\n{x.output}" if x.output else x.message,
                 global_step=x.global_step,
                 seconds_ago=now - x.raised_at,
                 count=x.count,

@@ -10,8 +10,8 @@ own pace, so neither long steps nor long rounds count as a stall.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Sequence
-from dataclasses import dataclass
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Final, NamedTuple
 
@@ -74,6 +74,7 @@ class Observed:
         store_hang: describes a write that hangs; empty if none does.
         stalled: ids of the live learners that have stopped stepping.
         warnings: reason codes of the open warnings.
+        failures: the cause of each learner that has failed, the newest last.
         lacks_standby: True if the leader has peers, and none is in sync.
         lacks_redis: True while Redis does not answer.
         has_ended: True once the term is over.
@@ -88,6 +89,7 @@ class Observed:
     store_hang: str = ""
     stalled: Collection[str] = ()
     warnings: Collection[str] = ()
+    failures: Mapping[str, str] = field(default_factory=dict)
     lacks_standby: bool = False
     lacks_redis: bool = False
     has_ended: bool = False
@@ -103,6 +105,18 @@ class _Cause(NamedTuple):
 
 def judge_leader(state: CoreState, seen: Observed) -> Verdict:
     """Returns the leader's verdict on its run."""
+    verdict = _judge_rounds(state, seen)
+    if not seen.failures:
+        return verdict
+    name, cause = [*seen.failures.items()][-1]
+    others = f" and {len(seen.failures) - 1} more" if len(seen.failures) > 1 else ""
+    text = f"{name}{others} failed ({_shortened(cause)})"
+    if verdict.reason in {"no_learners", "quorum", "learners_left"}:
+        return Verdict(State.STALLED, "learners_failed", f"{text}; {verdict.message}")
+    return verdict._replace(message=f"{verdict.message}; {text}")
+
+
+def _judge_rounds(state: CoreState, seen: Observed) -> Verdict:
     if state.finished or state.have_passes_ended(seen.now):
         return Verdict(State.IDLE, "complete", _describe_end(state))
     if (cause := _store_cause(state, seen)) is not None:
@@ -122,7 +136,14 @@ def judge_leader(state: CoreState, seen: Observed) -> Verdict:
 
 
 def judge_standby(
-    *, leader: str, why_waiting: str, is_elected: bool, is_new: bool, store_hang: str
+    *,
+    leader: str,
+    why_waiting: str,
+    is_elected: bool,
+    is_new: bool,
+    store_hang: str,
+    store_failure: str = "",
+    is_complete: bool = False,
 ) -> Verdict:
     """Returns the verdict of a synchronizer that does not lead, and so cannot see the run merge.
 
@@ -132,15 +153,27 @@ def judge_standby(
         is_elected: True if it has won a term, which it does not serve yet.
         is_new: True if its store is empty and it has only just started.
         store_hang: describes a write to its store that hangs; empty if none does.
+        store_failure: reason code of the last write to its store; empty if it succeeded.
+        is_complete: True if the leader's last notice called the run complete.
     """
     if store_hang:
         return Verdict(State.STALLED, STORE_HANGS, store_hang)
+    if store_failure:
+        return Verdict(State.STALLED, "store_failing", describe_store_failure(store_failure))
     if is_elected:
         return Verdict(State.STARTING, "beginning", why_waiting)
+    if is_complete:
+        return Verdict(State.IDLE, "complete", "the run is complete")
     if leader:
         return Verdict(State.FOLLOWING, "following", f"{leader}, and judges the run's health")
     message = f"this synchronizer knows no leader: {why_waiting}"
     return Verdict(State.STARTING if is_new else State.STALLED, "no_leader", message)
+
+
+def describe_store_failure(reason: str) -> str:
+    """Names the cause and the remedy, given the reason code of a failed write."""
+    remedy = "its volume is full; enlarge it" if reason == Reason.DISK_FULL else "check its disk"
+    return f"writes to the store fail with {reason}: {remedy}"
 
 
 def _stalled(state: CoreState, seen: Observed, cause: _Cause) -> Verdict:
@@ -210,7 +243,7 @@ def _store_cause(state: CoreState, seen: Observed) -> _Cause | None:
     if seen.store_hang:
         return _Cause(STORE_HANGS, seen.store_hang)
     if seen.store_failure:
-        return _Cause("store_failing", f"writes to the store fail with {seen.store_failure}")
+        return _Cause("store_failing", describe_store_failure(seen.store_failure))
     if state.seed_forbidden and not state.seeded:
         return next((_waits_for(x) for x in seen.waits if x.reason == "store_lost"), None)
     return None

@@ -85,6 +85,7 @@ class HealthMonitor:
         self.stalls.on_step(name, self._state.now)
         self._warnings.resolve(Reason.STALLED, name)
         self._warnings.resolve(Reason.NOT_STEPPING, name)
+        self._warnings.resolve(Reason.LEARNER_FAILED, name)
         self._mistakes.on_tokens(name, event.num_steps, event.num_tokens)
         if signals is not None:
             self._mistakes.on_step(learner, signals)

@@ -30,6 +30,7 @@ def judge_engine(engine: Engine, waits: Sequence[Waiting], now: float) -> Verdic
         store_hang=_describe_hanging_commit(engine, now) or engine.deps.store_hang(),
         stalled={x.learner_id for x in state.roster.live() if stalls.stalled_s(x.learner_id, now)},
         warnings=engine.deps.warnings.open_reasons(),
+        failures=engine.deps.warnings.failures(),
         lacks_standby=replicas is not None and not replicas.core.members,
         lacks_redis=lacks_lease_store or timings.membership_failure is not None,
         has_ended=engine.closed,

@@ -51,6 +51,13 @@ def test_a_killed_learner_is_started_again_and_counted(fleet: ShellFleet) -> Non
     assert fleet.restarts() == {"learner-0": 1}
     assert fleet.journal("restart") == ["learner-0"]
     assert any("learner-0 died (killed by SIGKILL)" in line for line in fleet.said)
+    assert fleet.failures == []
+
+
+def test_a_crash_of_a_learner_is_passed_on_with_its_last_output(fleet: ShellFleet) -> None:
+    script = "if [ ! -e died ]; then touch died; echo 'KeyError: 7' >&2; exit 1; fi; " + FINISHES
+    assert fleet.run(fleet.supervisor([script])).name == "complete"
+    assert fleet.failures == [("learner-0", "exit code 1: KeyError: 7", ["KeyError: 7"])]
 
 
 @pytest.mark.parametrize("end", ["kill -KILL $$", "exit 143"])

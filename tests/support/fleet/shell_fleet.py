@@ -25,6 +25,7 @@ class ShellFleet:
         self.folder = folder
         self.files = RunFiles(folder)
         self.said: list[str] = []
+        self.failures: list[tuple[str, str, list[str]]] = []
         self.journals: list[FleetJournal] = []
         for path in (self.files.logs, self.files.metrics):
             path.mkdir()
@@ -78,6 +79,7 @@ class ShellFleet:
             bounds=Bounds(drain_s=drain_s, finish_s=finish_s, interval_s=0.01),
             journal=self.open_journal(),
             is_complete=is_complete,
+            on_failure=lambda *notice: self.failures.append(notice),
         )
 
     def open_journal(self) -> FleetJournal:
