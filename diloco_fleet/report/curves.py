@@ -12,8 +12,8 @@ from decoupled_diloco.files import storage_errors, write_file
 from decoupled_diloco.storage.curve_files import decode_curves, rows_of
 from decoupled_diloco.storage.records import read_file
 from decoupled_diloco.storage.store_format import CURVES_FILE, group_name
-from decoupled_diloco.values.curves import Curve, Curves, rank_name
-from diloco_fleet.report.plots import new_figure, plot_text, save_figure
+from decoupled_diloco.values.curves import Curve, Curves, Point, rank_name
+from diloco_fleet.report.plots import mark_gaps, new_figure, plot_text, save_figure
 
 PLOT: Final = "curves.png"
 _MAX_PLOTTED: Final = 12
@@ -48,15 +48,17 @@ def named(curves: Curves) -> dict[str, Curve]:
     """Returns every curve by its title, the losses first."""
     names = sorted(curves.evaluations, key=rank_name)
     titled = {f"evaluation {name}": curves.evaluations[name] for name in names}
-    return ({"training loss": curves.losses} if curves.losses else {}) | titled
+    return ({"training loss": curves.training} if curves.training else {}) | titled
+
+
+def describe_point(point: Point) -> str:
+    """Returns a value with its global step."""
+    return f"{point.value:.5g} at global step {point.global_step:,}"
 
 
 def describe_ends(curve: Curve) -> str:
     """Returns a curve's first and newest value in words."""
-    return (
-        f"{curve[0].value:.5g} at global step {curve[0].global_step:,}, {curve[-1].value:.5g} "
-        f"at {curve[-1].global_step:,}"
-    )
+    return f"{describe_point(curve[0])}, {curve[-1].value:.5g} at {curve[-1].global_step:,}"
 
 
 def curve_figures(curves: Mapping[str, Curve]) -> list[tuple[str, str]]:
@@ -86,6 +88,7 @@ def write_curves(curves: Curves, folder: Path) -> None:
         axes = figure.add_subplot(num_rows, num_columns, number)
         values = [x.value if abs(x.value) < _LARGEST else math.nan for x in curve]
         axes.plot([x.global_step for x in curve], values, marker="." if len(curve) < 64 else "")
+        mark_gaps(axes, curve)
         axes.set(title=plot_text(title), xlabel="global step")
         axes.grid(visible=True, alpha=0.3)
     save_figure(figure, folder / PLOT)

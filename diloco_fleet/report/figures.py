@@ -15,7 +15,7 @@ from decoupled_diloco.telemetry.blocks import RoundBlock, StepBlock
 from decoupled_diloco.telemetry.records import SiteTotals
 from decoupled_diloco.telemetry.stepping import Interval, clip, length, stepping_intervals, union
 from decoupled_diloco.telemetry.waits import Waits, WaitTime
-from decoupled_diloco.values.curves import Curve
+from decoupled_diloco.values.curves import Curve, Point
 from decoupled_diloco.values.data_sources import ENDLESS
 from decoupled_diloco.values.work import Work
 from diloco_fleet.report.data_ledger import DataLedger, add_named_sources, compute_ledger
@@ -270,6 +270,7 @@ class Report:
         training_loss_last: likewise.
         training_loss_lowest: see `lowest_training_loss`; None for the shipped trainer.
         export_command: writes the model of a run that has no evaluator; empty for other runs.
+        newest_loss: the last point of the hub's curve of the training loss, as the status shows it.
         evaluations: the curves of a user's evaluator, by title.
         given_up: processes that failed and were not started again.
         sources: the data sources, if any has a name.
@@ -318,6 +319,7 @@ class Report:
     training_loss_last: float | None = None
     training_loss_lowest: float | None = None
     export_command: str = ""
+    newest_loss: Point | None = None
     evaluations: Mapping[str, Curve] = field(default_factory=dict)
     given_up: tuple[str, ...] = ()
     sources: tuple[SourceFigures, ...] = ()

@@ -15,6 +15,7 @@ from decoupled_diloco.files import write_atomically
 from decoupled_diloco.telemetry.blocks import StepBlock, condensed
 from decoupled_diloco.telemetry.stepping import GAP_FACTOR
 from decoupled_diloco.text import printable
+from decoupled_diloco.values.curves import Curve
 from diloco_fleet.report.records import RunMetrics
 from diloco_fleet.run_files import FLEET
 
@@ -23,6 +24,8 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 _MAX_POINTS: Final = 2000
+_MAX_NAMED: Final = 10
+"""Further lines repeat the colours, and their names would crowd out the plot."""
 _SMOOTHING_WINDOW_SHARE: Final = 0.02
 _MIN_SMOOTHING_WINDOW: Final = 5
 _MAX_SMOOTHING_WINDOW: Final = 1000
@@ -37,12 +40,22 @@ def draw_learning_rates(metrics: RunMetrics, title: str) -> Figure:
         # A block keeps its lowest and highest rate, so a repeated warm-up stays visible.
         joined = condensed([replace(block) for block in blocks if block.rates])
         if points := [(block.global_step, rate) for block in joined for rate in block.rates]:
-            axes.plot(*zip(*points, strict=True), label=plot_text(learner), linewidth=1, alpha=0.8)
+            name = _legend_entry(metrics, learner)
+            axes.plot(*zip(*points, strict=True), label=name, linewidth=1, alpha=0.8)
     axes.set(xlabel="global step", ylabel="inner learning rate", title=plot_text(title))
     axes.set_ylim(bottom=0.0)
     axes.grid(visible=True, alpha=0.3)
-    axes.legend(loc="upper right", fontsize="small")
+    _add_legend(axes)
     return figure
+
+
+def _legend_entry(metrics: RunMetrics, learner: str) -> str | None:
+    return plot_text(learner) if len(metrics.step_blocks) <= _MAX_NAMED else None
+
+
+def _add_legend(axes: Axes) -> None:
+    if axes.get_legend_handles_labels()[0]:
+        axes.legend(loc="upper right", fontsize="small")
 
 
 def new_figure(width: float, height: float) -> Figure:
@@ -69,17 +82,26 @@ def save_figure(figure: Figure, path: Path) -> None:
     write_atomically(path, lambda temporary: figure.savefig(temporary, format="png", dpi=120))
 
 
-def draw_losses(metrics: RunMetrics, title: str) -> Figure:
+def mark_gaps(axes: Axes, curve: Curve) -> None:
+    """Marks the points that are not finite. A line would simply end before them."""
+    gaps = (x.global_step for x in curve if math.isnan(x.value))
+    for index, position in enumerate(gaps):
+        axes.axvline(position, color="tab:red", alpha=0.35, label=None if index else "not finite")
+
+
+def draw_losses(metrics: RunMetrics, title: str, gaps: Curve = ()) -> Figure:
     """Returns the figure of ``loss.png``.
 
-    It has a smoothed line per learner, the evaluations as points, and below them a row per process
-    that was restarted.
+    It has a smoothed line per learner, the evaluations as points, a mark at each of the ``gaps``,
+    and below them a row per process that was restarted. A large fleet's processes are not named.
     """
     restarts = [
         (global_step_at(metrics, mark.time), plot_text(str(mark.values.get("process", ""))))
         for mark in metrics.marks_of(FLEET, "restart")
     ]
-    num_rows = len({name for _, name in restarts})
+    if (num_rows := len({name for _, name in restarts})) > _MAX_NAMED:
+        restarts = [(position, f"{num_rows} processes") for position, _ in restarts]
+        num_rows = 1
     figure = new_figure(9, 5 + 0.2 * num_rows)
     if restarts:
         axes, rows = figure.subplots(2, 1, sharex=True, height_ratios=(20, num_rows))
@@ -90,7 +112,9 @@ def draw_losses(metrics: RunMetrics, title: str) -> Figure:
     has_losses = any(x.num_losses for steps in metrics.step_blocks.values() for x in steps)
     for learner, steps in metrics.step_blocks.items():
         points = loss_curve(steps) if has_losses or evaluations else _step_curve(steps)
-        axes.plot(*zip(*points, strict=True), label=plot_text(learner), linewidth=1.0, alpha=0.8)
+        name = _legend_entry(metrics, learner)
+        axes.plot(*zip(*points, strict=True), label=name, linewidth=1.0, alpha=0.8)
+    mark_gaps(axes, gaps)
     if evaluations:
         axes.plot(
             [entry.global_step for entry in evaluations],
@@ -106,8 +130,7 @@ def draw_losses(metrics: RunMetrics, title: str) -> Figure:
     axes.set(ylabel=label, title=plot_text(title))
     rows.set_xlabel("global step")
     axes.grid(visible=True, alpha=0.3)
-    if axes.lines:
-        axes.legend(loc="upper right", fontsize="small")
+    _add_legend(axes)
     return figure
 
 

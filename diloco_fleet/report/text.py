@@ -14,7 +14,7 @@ from decoupled_diloco.files import write_file
 from decoupled_diloco.telemetry.stepping import GAP_FACTOR
 from decoupled_diloco.telemetry.summary import MAX_GAPS
 from decoupled_diloco.text import printable
-from diloco_fleet.report.curves import PLOT, curve_figures, describe_ends
+from diloco_fleet.report.curves import PLOT, curve_figures, describe_ends, describe_point
 from diloco_fleet.report.data_ledger import DataLedger, count_samples
 from diloco_fleet.report.figures import Report, SiteFigures
 from diloco_fleet.report.markdown import escaped, inline_code
@@ -45,6 +45,7 @@ _DEFINITIONS: Final = f"""\
   and after the last one. An image counts as one token.
 - **training loss** (of a user's command): mean of the losses that the script reported in the first
   and in the last twentieth of its inner steps.
+- **newest training loss**: the end of the hub's curve, which the status and its page show too.
 - **training time**: from the beginning of the fleet's first inner step to the last
   committed round; for a run that was resumed, the sum over its sessions.
 - **goodput**: time that the learners spent in inner steps, divided by planned learners times
@@ -156,8 +157,10 @@ def summary_lines(report: Report) -> list[str]:
 def _figures(report: Report) -> list[tuple[str, str]]:
     overhead = report.step_overhead
     accuracy = report.evaluation_accuracy
+    newest = report.newest_loss
     return [
         *_losses(report),
+        *([("newest training loss", describe_point(newest))] if newest else []),
         *_first_evaluations(report),
         *([] if accuracy is None else [("evaluation accuracy", _share(accuracy))]),
         *_tokens(report),
@@ -489,6 +492,8 @@ def _list_losses(report: Report) -> Iterator[tuple[str, float, float, float]]:
 def _find_faults(report: Report) -> Iterator[str]:
     if not report.rounds:
         yield "No round was merged, so the model is untrained."
+    if report.newest_loss and math.isnan(report.newest_loss.value):
+        yield f"The training loss is {describe_point(report.newest_loss)}."
     if report.rounds_lost:
         yield f"Published rounds were lost: {report.rounds_lost:,}."
     if report.given_up:

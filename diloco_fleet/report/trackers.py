@@ -56,7 +56,7 @@ class CurveTrackers:
             self._sent = {}
         tagged = {f"evaluation/{name}": curve for name, curve in curves.evaluations.items()}
         rows = defaultdict[int, dict[str, float]](dict)
-        for tag, curve in (tagged | {"train/loss": curves.losses}).items():
+        for tag, curve in (tagged | {"train/loss": curves.training}).items():
             for point in curve:
                 if point.global_step > self._sent.get(tag, -1):
                     rows[point.global_step] |= {tag: point.value, "tokens": point.num_tokens}

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.values.curves import Curves
 from diloco_fleet.local.settings import COMMAND_ONLY, TRAINER_ONLY, Resolved, resolve_resumed
 from diloco_fleet.report.curves import curve_files, named, read_curves, write_curves
 from diloco_fleet.report.figures import (
@@ -60,24 +61,23 @@ def make_report(files: RunFiles) -> Report:
                 ["diloco", "export", str(files.root), "--out", str(files.model)]
             ),
         )
-        report = _with_evaluations(report, files)
-    write_report(files, report)
-    title = f"run {run.run_id}"
-    save_figure(draw_losses(metrics, title), files.root / "loss.png")
-    if report.has_learning_rates:
-        save_figure(draw_learning_rates(metrics, title), files.root / "learning_rate.png")
-    return report
-
-
-def _with_evaluations(report: Report, files: RunFiles) -> Report:
-    """Adds and plots what a user's evaluator has recorded, which is in no journal."""
     try:
         curves = read_curves(curve_files(files.root))
     except DilocoError as error:
-        return dataclasses.replace(report, problems=(*report.problems, error.message))
-    if curves.evaluations:
+        curves = Curves()
+        report = dataclasses.replace(report, problems=(*report.problems, error.message))
+    report = dataclasses.replace(report, newest_loss=max(curves.training, default=None))
+    # What a user's evaluator has recorded is in no journal.
+    if resolved.command and curves.evaluations:
         write_curves(curves, files.root)
-    return dataclasses.replace(report, evaluations=named(dataclasses.replace(curves, losses=())))
+        evaluations = named(Curves(evaluations=curves.evaluations))
+        report = dataclasses.replace(report, evaluations=evaluations)
+    write_report(files, report)
+    title = f"run {run.run_id}"
+    save_figure(draw_losses(metrics, title, curves.gaps), files.root / "loss.png")
+    if report.has_learning_rates:
+        save_figure(draw_learning_rates(metrics, title), files.root / "learning_rate.png")
+    return report
 
 
 def settings_of_run(resolved: Resolved) -> dict[str, dict[str, object]]:

@@ -10,7 +10,7 @@ from rich.console import Console
 from rich.live import Live
 
 from decoupled_diloco.text import printable
-from diloco_fleet.admin.status import duration, loss_text, wait_text
+from diloco_fleet.admin.status import duration, wait_text
 from diloco_fleet.view.curve_lines import rank_evaluations
 from diloco_fleet.view.learner_table import HAS_LEFT
 from diloco_fleet.view.live import Scene, leadership_lines, measure_progress, render, shown_phase
@@ -105,9 +105,7 @@ def progress_line(scene: Scene) -> str:
         return "starting: waiting for the first learner to send its model"
     total = f"/{status.total_global_steps}" if status.total_global_steps else ""
     live = [x for x in status.learners if x.state == "live"]
-    # When all have finished, their last losses stay.
-    shown = [x for x in live if not x.quarantine and not x.stalled_seconds] or status.learners
-    losses = [x.recent_loss for x in shown if x.HasField("loss")]
+    losses = status.curves.losses
     num_warnings = sum(not x.resolved for x in status.warnings)
     speed = f"tokens/s {sum(x.tokens_per_second for x in live):,.0f}" if live else ""
     have_left = status.learners and all(x.state in HAS_LEFT for x in status.learners)
@@ -117,7 +115,7 @@ def progress_line(scene: Scene) -> str:
         scene.time_left,
         "all learners have left" if have_left else f"live {len(live)}/{len(status.learners)}",
         f"warnings {num_warnings}" if num_warnings else "",
-        f"loss {loss_text(sum(losses) / len(losses))}" if losses else "",
+        f"loss {losses[-1].value:.5g}" if losses else "",
         speed,
     ]
     for optional in (speed, scene.time_left):

@@ -19,6 +19,7 @@ from diloco_fleet.commands.report import command
 from diloco_fleet.report import curves as reported
 from diloco_fleet.report import trackers
 from diloco_fleet.view.live import Scene, render
+from diloco_fleet.view.screen import progress_line
 from tests.support.learner.published_kit import synchronizer
 
 NAME = "[red]$x^$:smile:"
@@ -58,6 +59,20 @@ def test_a_fleet_that_was_started_by_hand_has_a_report(tmp_path, monkeypatch, so
     assert "training loss: 4 at global step 1, 2 at 3 after 30 tokens" in result.output
     points = json.loads((tmp_path / "curve_points.json").read_text())
     assert points[f"evaluation {NAME}"][1] == [1, 10, None]
+
+
+@pytest.mark.parametrize(("loss", "shown"), [(13.76123, "13.761"), (math.nan, "nan")])
+def test_the_terminal_and_the_report_give_one_figure_for_one_step(loss, shown):
+    curves = CURVES.with_loss(Point(4, 40, loss))
+    status = admin_pb2.GetStatusResponse(curves=curves_to(curves))
+    status.learners.add(state="live", loss=2.8, recent_loss=2.8)
+    scene = Scene(run_id="run", address="", status=status)
+    Console(file=(terminal := io.StringIO()), width=140).print(render(scene))
+    assert f" {shown} at global step 4" in terminal.getvalue()
+    assert f"| loss {shown} |" in progress_line(scene)
+    assert (
+        f", {shown} at 4 " in dict(reported.curve_figures(reported.named(curves)))["training loss"]
+    )
 
 
 def test_trackers_get_each_point_once_and_all_again_after_a_restore(tmp_path, monkeypatch):

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from decoupled_diloco.values.curves import Point
 from diloco_fleet.report.plots import draw_learning_rates, draw_losses, loss_curve, save_figure
 from diloco_fleet.report.records import RunMetrics, parse_metrics
 
@@ -72,6 +73,18 @@ def test_restart_labels_are_separate_from_the_curves() -> None:
     assert not curves.texts
     assert [label.get_text() for label in rows.get_yticklabels()] == ["learner-1", "learner-0"]
     assert len(draw_losses(parse_metrics({"learner-0": learner}), "r").axes) == 1
+
+
+def test_the_losses_of_a_large_fleet_fill_the_picture_and_a_nan_is_marked() -> None:
+    names = [f"learner-{number}" for number in range(80)]
+    journals = dict.fromkeys(names, text(step(1, 1, 3.0), step(2, 2, 2.0)))
+    fleet = text(*(mark("restart", 1, process=name) for name in names))
+    figure = draw_losses(parse_metrics(journals | {"fleet": fleet}), "r", (Point(3, 0, math.nan),))
+    figure.draw_without_rendering()
+    losses = figure.axes[0]
+    assert losses.get_position().width * losses.get_position().height > 0.6
+    assert [x.get_text() for x in losses.get_legend().texts] == ["restart", "not finite"]
+    assert losses.get_xlim()[1] >= 3
 
 
 def test_a_repeated_warm_up_stays_visible_among_many_steps() -> None:

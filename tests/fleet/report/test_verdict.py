@@ -54,6 +54,7 @@ def test_the_settings_say_where_the_default_checkpoints_are(fleet, shown):
         ({"measured_h": 50.0}, "50 inner steps instead of 12"),
         ({"measured_h": 50.0}, "`--codec-up int2 --codec-down int2` before"),
         ({"training_loss_last": 6.0}, "got worse"),
+        ({"newest_loss": Point(60, 0, math.nan)}, "The training loss is nan at global step 60"),
         ({"evaluations": {"evaluation loss": (Point(0, 0, 3), Point(1, 1, math.nan))}}, "to nan"),
     ],
 )

@@ -227,6 +227,7 @@ def test_the_progress_of_a_large_run_fits_on_one_line() -> None:
         total_tokens=15 * 10**12,
     )
     large.warnings.add(reason="STALLED")
+    large.curves.losses.add(value=3e-7)
     for _ in range(1000):
         large.learners.add(state="live", loss=3e-7, recent_loss=3e-7, tokens_per_second=1e6)
     line = progress_line(scene(status=large))

@@ -44,7 +44,8 @@ def status() -> admin_pb2.GetStatusResponse:
         pace=admin_pb2.PaceStatus(step_seconds=0.25, grace_seconds=0.125),
         totals=admin_pb2.Totals(live=40, participation=0.975, measured_h=24.5, bytes_up=1_500_000),
         uptime_seconds=12.0,
-        curves={"evaluations": [{"name": "loss", "points": [evaluated]}]},
+        curves={"losses": [{"global_step": 200, "value": 2.395}],
+                "evaluations": [{"name": "loss", "points": [evaluated]}]},
     )  # fmt: skip
 
 
