@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass
-from functools import partial
+from functools import cached_property, partial
 from importlib import resources
 from pathlib import PurePath
 from typing import Final
@@ -16,7 +16,14 @@ from aiohttp import web
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.channel import Address, is_local_name, is_loopback
 from synchronizer_server.http.facts import Sources
-from synchronizer_server.http.feed import GZIP_HEADER, Feed, pack, sample_frame, sample_metrics
+from synchronizer_server.http.feed import (
+    GZIP_HEADER,
+    Feed,
+    Frame,
+    pack,
+    sample_frame,
+    sample_metrics,
+)
 
 logger = logging.getLogger(__name__)
 
@@ -93,6 +100,7 @@ class Pages:
     ) -> None:
         self.frames = Feed(partial(sample_frame, sources), limits.pause_s)
         self._metrics = Feed(partial(sample_metrics, sources), limits.pause_s)
+        self._sources = sources
         self._view = sources.view
         self._is_local = is_loopback(address)
         self._is_serving = is_serving
@@ -208,13 +216,23 @@ class Pages:
             self.num_viewers -= 1
         return response
 
+    async def _all_frames(self) -> AsyncIterator[Frame]:
+        seen = None
+        while (seen := await self.frames.after(seen)) is not None:
+            yield seen
+        yield self._last_frame
+
+    @cached_property
+    def _last_frame(self) -> Frame:
+        """The state at the process's stop, without which a viewer could miss the run's end."""
+        return sample_frame(self._sources)(self._limits.pause_s)[0]
+
     async def _send_frames(
         self, request: web.Request, response: web.StreamResponse, *, is_packed: bool
     ) -> None:
         first = b"retry: %d\n\n" % (_RETRY_S * 1000)
         await response.write(GZIP_HEADER + pack(first) if is_packed else first)
-        seen = None
-        while (seen := await self.frames.after(seen)) is not None:
+        async for seen in self._all_frames():
             data = seen.packed if is_packed else seen.event
             limit_s = max(self._limits.slow_s, len(data) / self._limits.slow_bytes_per_s)
             try:

@@ -86,7 +86,7 @@ def sample(sources: Sources) -> Callable[[], bytes]:
             "store": store,
             "published_s": published_s,  # None before this term's first round
             "shares": remembered.shares,
-            "losses": [(x.global_step, x.value) for x in curves.losses],
+            "losses": [(step, value) for step, _, value in rows_of(curves.training)],
             "evaluations": [
                 {"name": name, "points": rows_of(curves.evaluations[name])}
                 for name in sorted(curves.evaluations, key=rank_name)
@@ -101,12 +101,15 @@ def sample(sources: Sources) -> Callable[[], bytes]:
 def _leader(sources: Sources, status: admin_pb2.GetStatusResponse) -> dict[str, Any] | None:
     """Returns the leader as far as this process knows, or None. An unknown address is empty."""
     claim = status.claim
-    address = sources.address
     if not claim.term:
         return None
+    leader = {"leader_id": claim.leader_id, "term": claim.term, "address": sources.address}
     if status.role != "leading":
         address = "" if sources.leadership is None else sources.leadership.leader_address()
-    return {"leader_id": claim.leader_id, "term": claim.term, "address": address}
+        leader["address"] = address
+        if address and (port := sources.view.leader_page_port()):
+            leader["page"] = f"http://{address.rpartition(':')[0]}:{port}/"
+    return leader
 
 
 def _redis(redis: RedisClient, view: ProcessView, engine: Engine | None) -> dict[str, str]:

@@ -68,6 +68,7 @@ class ProcessView:
         lease_store_answers: returns whether the lease store answers; None without one.
         why_not_ready: returns why this process can neither lead nor take over; empty if it can.
         store_hang: describes a job of its store that hangs; empty if none does.
+        leader_page_port: returns the port of the leader's page on a standby; 0 if it is unknown.
         refusals: counts of refused calls.
         loop_delay: the event loop's delay; None if it is not measured.
         security: supplies the certificates whose expiry is exported.
@@ -79,6 +80,7 @@ class ProcessView:
     lease_store_answers: Callable[[], bool | None] = lambda: None
     why_not_ready: Callable[[], str] = lambda: ""
     store_hang: Callable[[], str] = lambda: ""
+    leader_page_port: Callable[[], int] = lambda: 0
     refusals: Refusals = field(default_factory=Refusals)
     loop_delay: LoopDelay | None = None
     security: Security = PLAINTEXT
@@ -120,6 +122,7 @@ def view_of(
         ),
         why_not_ready=node.why_not_ready,
         store_hang=node.store_hang,
+        leader_page_port=node.leader_page_port,
         refusals=node.refusals,
         loop_delay=loop_delay,
         security=node.security,

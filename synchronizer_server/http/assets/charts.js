@@ -3,22 +3,16 @@
 import { draw } from "./curve.js";
 import { byId, fill, make, setText, setTone } from "./dom.js";
 import { count, loss, names } from "./format.js";
-import { isHealthy } from "./health.js";
 
 const MOST_CHARTS = 60;
 const MOST_NAMED = 3;
-
-// The median over the training learners' recent steps; undefined if none reports a loss.
-function recentLoss(status) {
-  const losses = status.learners.filter(isHealthy).map((x) => x.recent_loss).filter(Number.isFinite);
-  return losses.sort((a, b) => a - b)[losses.length >> 1];
-}
 
 function newChart() {
   const chart = make("div", "chart");
   const svg = document.createElementNS(byId("loss").namespaceURI, "svg");
   svg.setAttribute("class", "curve");
   svg.setAttribute("role", "img");
+  svg.setAttribute("tabindex", "0");
   chart.append(make("h2"), make("p", "note"), svg);
   return chart;
 }
@@ -28,16 +22,14 @@ function showCharts(parent, curves) {
   fill(parent, entries, newChart, (chart, { name, points }) => {
     const [title, note, svg] = chart.children;
     const [at, tokens, value] = points.at(-1);
-    const shown = value === null ? "not finite" : loss(value, 4);
     setText(title, `Evaluation: ${name}`);
-    setText(note, `${shown} for the shared model at global step ${count(at)}, after ${count(tokens)} tokens`);
+    setText(note, `${loss(value)} for the shared model at global step ${count(at)}, after ${count(tokens)} tokens`);
     setTone(note, value === null ? "bad" : "");
     svg.setAttribute("aria-label", `${name}: ${note.textContent}`);
   });
   // Each chart takes room from the others, so they are drawn once all are there.
   curves.forEach(({ points }, i) => {
-    const finite = points.filter((x) => x[2] !== null).map(([at, , value]) => [at, value]);
-    draw(parent.children[i].lastChild, finite, "no finite value yet");
+    draw(parent.children[i].lastChild, points.map(([at, , value]) => [at, value]), "value");
   });
 }
 
@@ -62,14 +54,14 @@ export function showEvaluations(seen) {
   showFolded(seen.evaluations.slice(1));
 }
 
-export function showLosses(seen, status) {
+export function showLosses(seen) {
   const last = seen.losses.at(-1);
   setText(
     byId("loss-note"),
     last
-      ? `${loss(recentLoss(status) ?? last[1], 4)} at global step ${count(last[0])}, ` +
-          "the median of the learners' recent steps"
+      ? `${loss(last[1])} at global step ${count(last[0])}, the median of the merged learners`
       : "shown once learners contribute and report a loss",
   );
-  draw(byId("loss"), seen.losses, "no losses yet");
+  setTone(byId("loss-note"), last?.[1] === null ? "bad" : "");
+  draw(byId("loss"), seen.losses, "loss");
 }

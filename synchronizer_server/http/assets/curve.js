@@ -4,7 +4,7 @@ import { count, loss as lossText, scientific } from "./format.js";
 
 const SVG = "http://www.w3.org/2000/svg";
 const HEIGHT = 240;
-const EDGE = { right: 14, top: 14, bottom: 26 };
+const EDGE = { right: 14, top: 24, bottom: 40 };
 const LABEL = { gap: 8, character: 7.5 }; // pixels
 // Learners and evaluators may report extreme values, which must not break or hang the drawing.
 const LARGEST = 1e100;
@@ -61,13 +61,24 @@ function rounded([low, high]) {
   return [Math.floor(low / part) * part, Math.ceil(high / part) * part];
 }
 
-const tame = ([step, loss]) => [step, Math.max(-LARGEST, Math.min(LARGEST, loss))];
+const tame = ([step, loss]) => [step, loss && Math.max(-LARGEST, Math.min(LARGEST, loss))];
+
+// Cuts the points into the stretches between those that are not finite.
+function stretches(points) {
+  const found = [[]];
+  for (const one of points) {
+    if (one[1] === null) found.push([]);
+    else found.at(-1).push(one);
+  }
+  return found.filter((stretch) => stretch.length);
+}
 
 // For each SVG element: a key of what is drawn, its points and scales for the hover label, and the
 // pointer's position in pixels from the left.
 const charts = new WeakMap();
 
-export function draw(svg, all, empty) {
+// Draws points of [global step, value]. The value null is not finite, and leaves a marked gap.
+export function draw(svg, all, title) {
   if (!charts.has(svg)) listen(svg);
   const chart = charts.get(svg);
   const points = all.map(tame);
@@ -79,26 +90,37 @@ export function draw(svg, all, empty) {
   chart.shown = null;
   svg.setAttribute("viewBox", `0 0 ${width} ${HEIGHT}`);
   if (!points.length) {
-    svg.replaceChildren(
-      node("text", { x: width / 2, y: HEIGHT / 2, class: "empty" }, empty),
-    );
+    svg.replaceChildren(node("text", { x: width / 2, y: HEIGHT / 2, class: "empty" }, "no values yet"));
     return;
   }
   const [firstStep, lastStep] = span(points.map((point) => point[0]), 0.5);
-  const [low, high] = rounded(span(points.map((point) => point[1])));
+  const values = points.map((point) => point[1]).filter((value) => value !== null);
+  const [low, high] = rounded(span(values.length ? values : [0]));
   const labels = labelTicks(low, high);
   const left = LABEL.gap + LABEL.character * Math.max(3, ...labels.map(([, text]) => text.length));
   const inner = { width: width - left - EDGE.right, height: HEIGHT - EDGE.top - EDGE.bottom };
   const x = (value) => left + ((value - firstStep) / (lastStep - firstStep)) * inner.width;
   const y = (value) => EDGE.top + (1 - (value - low) / (high - low)) * inner.height;
   const bottom = HEIGHT - EDGE.bottom;
-  const path = points.map(([s, loss]) => `${x(s).toFixed(1)},${y(loss).toFixed(1)}`).join(" ");
-  const ends = [x(points[0][0]).toFixed(1), x(last[0]).toFixed(1)];
+  const at = ([step, value]) => `${x(step).toFixed(1)},${y(value).toFixed(1)}`;
+  const drawn = stretches(points).flatMap((stretch) => {
+    // A single point needs a second one to be drawn.
+    const path = (stretch.length > 1 ? stretch : [...stretch, ...stretch]).map(at).join(" ");
+    const [from, to] = [stretch[0], stretch.at(-1)].map(([step]) => at([step, low]));
+    return [
+      node("polygon", { points: `${from} ${path} ${to}`, class: "area" }),
+      node("polyline", { points: path, class: "line" }),
+    ];
+  });
+  for (const [step] of points.filter((one) => one[1] === null)) {
+    drawn.push(node("line", { x1: x(step), x2: x(step), y1: EDGE.top, y2: bottom, class: "gap" }));
+  }
+  if (last[1] !== null) drawn.push(node("circle", { cx: x(last[0]), cy: y(last[1]), r: 4, class: "dot" }));
   svg.replaceChildren(
     ...axes({ x, y, width, left, labels, firstStep, lastStep }),
-    node("polygon", { points: `${ends[0]},${bottom} ${path} ${ends[1]},${bottom}`, class: "area" }),
-    node("polyline", { points: path, class: "line" }),
-    node("circle", { cx: ends[1], cy: y(last[1]).toFixed(1), r: 4, class: "dot" }),
+    node("text", { x: 0, y: 9 }, title),
+    node("text", { x: width - EDGE.right, y: HEIGHT - 3, class: "axis-title" }, "global step"),
+    ...drawn,
   );
   chart.shown = { points, x, y, width };
   point(svg, chart.pointed);
@@ -116,7 +138,7 @@ function axes({ x, y, width, left, labels, firstStep, lastStep }) {
   for (const value of ticks(firstStep, lastStep, width < 340 ? 3 : 5)) {
     if (!Number.isInteger(value) || value < 0) continue;
     parts.push(
-      node("text", { x: x(value).toFixed(1), y: HEIGHT - 7, class: "step-tick" }, count(value)),
+      node("text", { x: x(value).toFixed(1), y: HEIGHT - 21, class: "step-tick" }, count(value)),
     );
   }
   return parts;
@@ -133,22 +155,39 @@ function point(svg, at) {
   const nearest = points.reduce((best, one) => (far(one) < far(best) ? one : best));
   const left = x(nearest[0]);
   const group = node("g", { class: "probe" });
-  const text = `${lossText(nearest[1], 4)} at ${count(nearest[0])}`;
+  const text = `${lossText(nearest[1])} at ${count(nearest[0])}`;
   group.append(
     node("line", { x1: left, x2: left, y1: EDGE.top, y2: HEIGHT - EDGE.bottom }),
-    node("circle", { cx: left, cy: y(nearest[1]), r: 4 }),
+    node("circle", { cx: left, cy: y(nearest[1]), r: nearest[1] === null ? 0 : 4 }),
     node("text", { x: Math.min(Math.max(left, 110), width - 70), y: EDGE.top - 2 }, text),
   );
   svg.append(group);
+  chart.index = points.indexOf(nearest);
+  svg.setAttribute("aria-description", text);
 }
 
 function listen(svg) {
-  const chart = { drawn: "", shown: null, pointed: null };
+  const chart = { drawn: "", shown: null, pointed: null, index: 0 };
   charts.set(svg, chart);
-  svg.addEventListener("pointermove", (event) => {
+  const follow = (event) => {
     const box = svg.getBoundingClientRect();
     const { shown } = chart;
     if (box.width && shown) point(svg, ((event.clientX - box.left) / box.width) * shown.width);
+  };
+  const select = (index) => {
+    const { points, x } = chart.shown;
+    point(svg, x(points[Math.max(0, Math.min(index, points.length - 1))][0]));
+  };
+  svg.addEventListener("pointermove", follow);
+  svg.addEventListener("pointerdown", follow);
+  // A finger leaves as soon as it is lifted, so a tap's value stays until the focus moves on.
+  svg.addEventListener("pointerleave", (event) => event.pointerType === "touch" || point(svg, null));
+  svg.addEventListener("focus", () => chart.shown && chart.pointed === null && select(Infinity));
+  svg.addEventListener("blur", () => point(svg, null));
+  svg.addEventListener("keydown", (event) => {
+    const wanted = { ArrowLeft: chart.index - 1, ArrowRight: chart.index + 1, Home: 0, End: Infinity };
+    if (!chart.shown || !Object.hasOwn(wanted, event.key)) return;
+    event.preventDefault();
+    select(wanted[event.key]);
   });
-  svg.addEventListener("pointerleave", () => point(svg, null));
 }

@@ -40,11 +40,12 @@ export const step = (seconds) => (seconds < 10 ? `${seconds.toFixed(3)} s` : dur
 
 export const scientific = (value, digits) => value.toExponential(digits).replace("e+", "e");
 
-// Shows `digits` decimal places, or that many significant digits of a very small or large value.
-export function loss(value, digits = 3) {
+// Shows five significant digits, as the terminal and the report do. JSON has null for a NaN.
+export function loss(value, digits = 5) {
+  if (value === null) return "not finite";
   const magnitude = Math.abs(value);
-  const isPlain = !value || (magnitude >= 0.01 && magnitude < 1e5);
-  return isPlain ? value.toFixed(digits) : scientific(value, digits - 1);
+  const isPlain = !value || (magnitude >= 0.01 && magnitude < 10 ** digits);
+  return isPlain ? value.toPrecision(digits) : scientific(value, digits - 1);
 }
 
 export const dash = (value, text) =>

@@ -5,7 +5,7 @@ import { count } from "./format.js";
 import { isUp } from "./shards.js";
 
 const TONES = { healthy: "good", degraded: "warning", stalled: "bad" };
-const ABOUT_LEARNERS = ["learners", "no_learners", "quorum"];
+const ABOUT_LEARNERS = ["learners", "learners_failed", "no_learners", "quorum"];
 
 export const live = (status) => status.learners.filter((learner) => learner.state === "live");
 

@@ -56,7 +56,7 @@ const columns = [
     name: "loss",
     what: "median of its recent steps",
     number: true,
-    text: ({ learner }) => dash(learner.recent_loss, (x) => loss(x)),
+    text: ({ learner, isNaN }) => (isNaN ? loss(null) : dash(learner.recent_loss, (x) => loss(x, 4))),
   },
   { name: "tokens/s", number: true, text: ({ learner }) => count(learner.tokens_per_second) },
   {
@@ -110,8 +110,8 @@ const site = { name: "site", text: ({ learner }) => learner.site || "-" };
 const leased = {
   name: "data lease",
   number: true,
-  text: ({ learner }) =>
-    learner.data_stop ? `${count(learner.data_position)} of ${count(learner.data_stop)}` : "-",
+  text: ({ learner }) => (learner.data_stop ? count(learner.data_position) : "-"),
+  more: ({ learner }) => (learner.data_stop ? `of ${count(learner.data_stop)}` : ""),
 };
 
 // Learners that have left come last. If not all fit, unhealthy learners come first.
@@ -128,6 +128,7 @@ export function showLearners(seen, status) {
       byName(a.site, b.site) ||
       byName(a.learner_id, b.learner_id),
   );
+  const warned = new Set(status.warnings.filter((x) => x.reason === "LOSS_NOT_FINITE").map((x) => x.subject));
   const shown = status.sites.length ? [columns[0], site, ...columns.slice(1)] : columns;
   table(
     byId("learner-head"),
@@ -135,7 +136,7 @@ export function showLearners(seen, status) {
     status.data?.mode === "leases" ? [...shown, leased] : shown,
     sorted.slice(0, MOST_LEARNERS).map((learner) => [
       learner.learner_id,
-      { learner, share: own(seen.shares, learner.learner_id) },
+      { learner, share: own(seen.shares, learner.learner_id), isNaN: warned.has(learner.learner_id) && learner.loss === null },
     ]),
   );
   const out = sorted.filter((learner) => learner.quarantine);

@@ -18,11 +18,20 @@ const ASKING = ["collecting", "suspended", "grace"];
 const GOOD = "good";
 const WARNING = "warning";
 const BAD = "bad";
-const RUN_TONES = { running: GOOD, complete: GOOD, following: "" };
+const RUN_TONES = { running: GOOD, complete: GOOD, following: "", stalled: BAD, unknown: "" };
+
+export const isComplete = (status) => status.health?.reason === "complete";
+
+// Of an old frame, only the end of the run still holds.
+function stateOf(status, isLate) {
+  if (isComplete(status)) return "complete";
+  if (isLate) return "unknown";
+  return status.health?.state === "stalled" ? "stalled" : status.state;
+}
 
 // A section that throws does not prevent the others from rendering.
-export function show(seen) {
-  const status = seen.status;
+export function show(seen, isLate) {
+  const status = { ...seen.status, state: stateOf(seen.status, isLate) };
   const leads = status.role === "leading";
   // A standby knows the global step and the versions, but nothing about the learners.
   for (const id of ["figures", "curve-section", "learner-section", "round-section"]) {
@@ -51,8 +60,12 @@ function showHead(seen, status) {
   const badge = byId("state");
   badge.hidden = !status.state;
   setText(badge, status.state);
-  setTone(badge, status.health?.state === "stalled" ? BAD : (RUN_TONES[status.state] ?? WARNING));
-  setText(byId("leader"), leaderText(seen, status));
+  setTone(badge, RUN_TONES[status.state] ?? WARNING);
+  const [text, link] = byId("leader").children;
+  setText(text, leaderText(seen, status));
+  const url = seen.leader?.page;
+  link.hidden = !url;
+  if (url && link.href !== url) link.href = url;
 }
 
 function leaderText(seen, status) {
@@ -62,8 +75,7 @@ function leaderText(seen, status) {
   }
   const own = `This synchronizer (${seen.address}) ${status.role ? "is a standby" : "is starting"}`;
   if (!leader || status.health?.reason === "no_leader") return `${own}; no leader is known.`;
-  const where = leader.address ? ` at ${leader.address}` : "";
-  return `${own}; ${leader.leader_id} leads in term ${leader.term}${where}; its page lists the learners.`;
+  return `${own}; ${leader.leader_id} leads in term ${leader.term}.`;
 }
 
 function showProgress(seen, status) {
@@ -78,7 +90,12 @@ function showProgress(seen, status) {
   bar.value = Math.min(done, total || 1);
   figures(byId("figures"), paceFigures(seen, status));
   const reasons = tally(status.totals?.pushes_by_reason ?? {});
-  setText(byId("figures-note"), reasons ? `pushes left out: ${reasons}` : "");
+  const notes = reasons ? [`pushes left out: ${reasons}`] : [];
+  if (status.totals && status.totals.rounds < status.global_step) {
+    const first = count(status.global_step - status.totals.rounds);
+    notes.push(`participation, H, bytes and pushes count from this term's start at global step ${first}`);
+  }
+  setText(byId("figures-note"), notes.join("; "));
 }
 
 // Returns how much is done, the run's length if it is known, and the words after the global step.
@@ -130,12 +147,18 @@ function showWarnings(_, status) {
   fill(
     byId("warning-list"),
     ordered.map((x) => [`${x.reason} ${x.subject}`, x]),
-    () => make("li"),
+    () => {
+      const line = make("li");
+      line.append(make("span"), make("pre"));
+      return line;
+    },
     (line, warning) => {
+      const [cause, ...output] = warning.message.split("\n");
       const notes = [`global step ${count(warning.global_step)}`];
       if (warning.count > 1) notes.push(`${count(warning.count)} times`);
       if (warning.resolved) notes.push("resolved");
-      setText(line, `${warning.subject}: ${warning.reason} (${notes.join(", ")}): ${warning.message}`);
+      setText(line.firstChild, `${warning.subject}: ${warning.reason} (${notes.join(", ")}): ${cause}`);
+      setText(line.lastChild, warning.resolved ? "" : output.join("\n"));
       setTone(line, warning.resolved ? "" : WARNING);
     },
   );
@@ -325,7 +348,7 @@ function showData(_, status) {
 }
 
 function showEvents(seen) {
-  setText(byId("events-note"), seen.events.length ? "" : "none since this process started");
+  setText(byId("events-note"), "since this process started; diloco report covers the whole run");
   fill(
     byId("events"),
     seen.events.map((event) => [event.number, event]),

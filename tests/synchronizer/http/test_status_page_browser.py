@@ -18,7 +18,7 @@ from synchronizer_server.http import facts
 from synchronizer_server.http.history import History, HistoryView
 from tests.support.programs import report_missing
 from tests.support.synchronizer.browser import NAMES, Tab, browsing, find_chromium
-from tests.support.synchronizer.calls import WEB, wish_for
+from tests.support.synchronizer.calls import WEB, train_with, wish_for
 from tests.support.synchronizer.fake_learner import FakeLearner, LoopbackLeader, make_settings
 from tests.support.synchronizer.page_kit import shown, shown_follower
 
@@ -207,6 +207,9 @@ async def test_the_page_shows_warnings_and_does_not_overstate(tmp_path: Path, ta
         await tab.until(shows("#warning-list", HOSTILE))
         await tab.until(shows("#signs [data-tone=bad]", "1 of 2 live"))
         await tab.until(shows("#verdict[data-tone=bad]", "without b (disconnected)"))
+        assert await tab.text("#state") == "stalled"
+        assert "stalled" in await tab.ask("document.title")
+        assert "to go" not in await tab.text("#of")
         keep("stalled", await tab.picture())
         await fleet.admin.SetQuorum(admin_pb2.SetQuorumRequest(request_id="1", quorum=1))
         await tab.until(shows("#signs [data-tone=warning]", "1 of 2 live"))
@@ -214,7 +217,9 @@ async def test_the_page_shows_warnings_and_does_not_overstate(tmp_path: Path, ta
         per_fragment = (await fleet.status()).totals.tokens_merged // 4
         await tab.until(shows("#figures", f"tokens merged{per_fragment}measured"))
         assert "9.0" not in await tab.text("#learners td:nth-of-type(4)")
-        assert (await tab.text("#loss-note")).startswith("2.5")
+        assert await tab.text("#state") == "running"
+        last = (await fleet.status()).curves.losses[-1]
+        assert await tab.ask(shows("#loss-note", f"{last.value:.4f} at global step 4"))
         keep("warnings", await tab.picture())
         assert tab.problems == []
 
@@ -227,6 +232,7 @@ async def test_the_page_shows_a_lost_connection_and_reconnects(tmp_path: Path, t
         await viewer.page.stop()
         await tab.until(shows("#connection", "not connected, last update "))
         assert await tab.ask("document.body.classList.contains('stale')")
+        assert await tab.text("#state") == "unknown"
         await a.turn()
         async with viewer.reopened():
             await tab.until(shows("#connection", "live"))
@@ -263,6 +269,53 @@ async def test_the_page_fits_a_phone_and_supports_dark_mode(tmp_path: Path, tab:
             assert picture.startswith(b"\x89PNG")
             keep(name, picture)
         assert len(backgrounds) == 2
+        assert tab.problems == []
+
+
+async def test_the_table_fits_with_leases_and_breaks_no_name(tmp_path: Path, tab: Tab) -> None:
+    async with shown(tmp_path, **fleet_of(1)) as (fleet, viewer):
+        status = await fleet.status()
+        status.data.mode = "leases"
+        status.learners.add(
+            learner_id="learner-east-10", state="disconnected", release="0.8.0", accepted=12_345,
+            local_step=123_456, tokens_per_second=1e6, last_reason="OUT_OF_MEMORY_BUDGET",
+            data_position=123_456_789, data_stop=123_459_999, recent_loss=2.5, dropped=100,
+        )  # fmt: skip
+        viewer.board.admin.status = lambda: status
+        await tab.open(viewer.page.url)
+        await tab.until(shows("#learners", "123,456,789"))
+        for width in (1400, 1241, 1100, 900, 320):
+            await tab.set_screen(width, 900)
+            await tab.until(f"innerWidth === {width}")
+            keep(f"leases-{width}", await tab.picture())
+            over = "[document.documentElement, document.querySelector('#learner-section')]"
+            assert await tab.ask(f"{over}.map(x => x.scrollWidth - x.clientWidth)") == [0, 0], width
+            name = "document.querySelector('#learners th .value').getBoundingClientRect()"
+            assert await tab.ask(f"{name}.height") < 30, width
+
+
+async def test_a_nan_is_a_gap_and_a_chart_answers_keys_and_taps(tmp_path: Path, tab: Tab) -> None:
+    async with shown(tmp_path, **fleet_of(1)) as (fleet, viewer):
+        (a,) = await fleet.seeded("a")
+        await train_with(fleet, a, (3.0, 2.9, math.nan, 2.7, 2.6, math.nan))
+        fleet.engine.deps.warnings.warn_of_failure("b", f"exit code 1\nTraceback\n  {HOSTILE}")
+        await tab.set_screen(1280, 1200)
+        await tab.open(viewer.page.url)
+        await tab.until(shows("#loss-note", "not finite at global step 6"))
+        assert await tab.ask(shows("#verdict", "LOSS_NOT_FINITE"))
+        assert await tab.text("#learners [data-name=loss]") == "not finite"
+        assert await tab.text("#warning-list pre") == f"Traceback\n  {HOSTILE}"
+        for part in (".line", ".gap"):
+            assert await tab.ask(f"document.querySelectorAll('#loss {part}').length") == 2
+        await tab.ask("document.querySelector('#loss').focus()")
+        await tab.send("Input.dispatchKeyEvent", type="keyDown", key="ArrowLeft")
+        await tab.until(shows("#loss .probe", "2.6000 at 5"))
+        box = await tab.ask("document.querySelector('#loss').getBoundingClientRect().toJSON()")
+        finger = {"x": box["x"] + 40, "y": box["y"] + 100}
+        await tab.send("Input.dispatchTouchEvent", type="touchStart", touchPoints=[finger])
+        await tab.send("Input.dispatchTouchEvent", type="touchEnd", touchPoints=[])
+        await tab.until(shows("#loss .probe", "3.0000 at 1"))
+        keep("not-finite", await tab.picture())
         assert tab.problems == []
 
 
@@ -342,11 +395,7 @@ async def test_a_standby_shows_the_leader_and_hides_leader_only_sections(
 ) -> None:
     async with shown_follower(tmp_path / "synchronizers") as viewer:
         await tab.open(viewer.page.url)
-        await tab.until(
-            shows("#leader", "; first leads in term ")
-            + " && "
-            + shows("#leader", " at 127.0.0.1:9")
-        )
+        await tab.until(shows("#leader", "; first leads in term "))
         assert await tab.text("#state") == "following"
         assert await tab.ask("document.querySelector('#learner-section').hidden")
         assert tab.problems == []
