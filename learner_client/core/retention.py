@@ -79,7 +79,7 @@ class Retention(Generic[T]):
     def awaits_later_push(self, pull: PullRequest) -> bool:
         """Whether a push that has left after this one may be merged."""
         pushes = self._open.get(pull.fragment, [])
-        return pull in pushes[:-1]
+        return any(x is pull for x in pushes[:-1])  # A round may send two equal pulls.
 
     def on_new_term(self, core: LearnerCore, term: int, global_step: int) -> list[int]:
         """Drops the pushes to earlier leaders' rounds after ``global_step``, which a term redid.

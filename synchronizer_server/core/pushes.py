@@ -159,7 +159,8 @@ class PushHandler:
         early = self.state.early.pop(round_.global_step, None)
         for name, pending in () if early is None else early.pending.items():
             round_.pending[name] = pending
-            pending.limit_s = pending.took_s(now) + self.state.links.on_time_s
+            limit_s = pending.took_s(now) + self.state.links.on_time_s
+            pending.limit_s = min(limit_s, self.state.settings.push_timeout_s)
             pending.late_at = now + self.state.links.on_time_s
             # The fragment has changed since the header was checked.
             if pending.header and (verdict := self._check_base(pending.header)):
