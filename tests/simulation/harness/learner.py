@@ -169,13 +169,19 @@ class SimulatedLearner(Process):
             stretch, local = self._pulled[header.term, header.global_step, header.local_step]
             environment.oracle.on_push_sent(header, stretch, local)
         if header.global_step:
-            if self.is_hostile and environment.is_faulty and (len(push) > 1 or header.ranges):
+            may_falsify = self.is_hostile and environment.is_faulty and not self._repeats(header)
+            if may_falsify and (len(push) > 1 or header.ranges):
                 push = _falsify(push, self._rng)
             self.sent.append(push)
         if environment.has_shards or environment.has_relays:
             payload = b"".join(request.chunk.data for request in push[1:])
             environment.oracle.on_payload_sent(push[0].header, payload)
         return push
+
+    def _repeats(self, header: pb.PushHeader) -> bool:
+        """Whether a true push has left before, whose work a refused forgery would make it keep."""
+        keeps_work = self.environment.settings.keeps_delayed_steps
+        return keeps_work and any(x[0].header == header for x in self.sent)
 
     def _on_joined(self, _: None, grant: Grant) -> None:
         if grant.term not in self.terms:  # The new leader may lack an accepted push.
