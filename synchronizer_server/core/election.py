@@ -683,7 +683,10 @@ class LeaseCore:
     def _objection(self, reading: LeaseReading, peers: Collection[Peer]) -> str:
         """Judges a survey. Returns why this process must not lead; empty if it may."""
         position = self.replica.position
-        is_excluded = self._is_excluded(reading)
+        # A listed store that is empty shows that no round was published. It defers to our seed, so
+        # waiting for the other stores would leave the run without any leader.
+        is_unstarted = not position[1] and any(x.standing is Standing.EMPTY for x in peers)
+        is_excluded = self._is_excluded(reading) and not is_unstarted
         for peer in peers:
             if peer.leads is not None:
                 return f"{peer.leads.text} at {peer.address}"

@@ -403,6 +403,17 @@ def test_a_store_that_redis_excludes_does_not_lead_past_signs_of_more_rounds(ans
     assert mentions(core.why_waiting, "b:1", "diloco promote")
 
 
+@pytest.mark.parametrize(("global_step", "leads"), [(0, True), (10, False)])
+def test_a_store_with_only_the_seed_leads_if_the_listed_store_is_empty(global_step, leads):
+    """The listed store waits for this one, so nobody else could lead."""
+    core = started(peers=("b:1", "c:1"))
+    core.on_replica_changed(position=(1, global_step))
+    listed = peer((0, 0), standing=Standing.EMPTY)
+    unknown = peer((0, 0), "c:1", standing=Standing.UNKNOWN)
+    effects = survey(core, reading(term=2, in_sync={"x"}), listed, unknown)
+    assert isinstance(effects[0], AcquireLease) == leads
+
+
 def test_a_survey_is_void_once_another_term_has_begun():
     core = started()
     core.on_lease_read(reading(term=1, in_sync={"x"}), 0.0)
