@@ -20,7 +20,7 @@ checkpoint, which safetensors limits to 100 MB."""
 
 
 class Role(StrEnum):
-    """Selects how a tensor is merged: embeddings are averaged, the body is merged by RDA."""
+    """Selects how a tensor is merged: embeddings are averaged, the body as the run says."""
 
     EMBEDDING = "embedding"
     BODY = "body"
