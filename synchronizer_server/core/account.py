@@ -171,11 +171,12 @@ class Account:
     def on_commit(self, round_: Round, is_harmful: Callable[[str], bool]) -> None:
         """Settles the learners' work on the fragment of a round whose record is due."""
         pushes = round_.accepted
-        usual_steps = statistics.median_high([x.num_steps for x in pushes.values()] or [1])
+        lengths = [max(x.num_steps // round_.num_syncs[name], 1) for name, x in pushes.items()]
+        usual_steps = statistics.median_high(lengths or [1])
         has_leases = self._pace.settings.data_mode == "leases"
         for learner_id, own in self._learners.items():
             if (push := pushes.get(learner_id)) is not None:
-                self._credit(own, push, round_.fragment, usual_steps)
+                self._credit(own, push, round_, usual_steps)
                 if has_leases and (own.covered_since or push.incarnation) <= push.incarnation:
                     start = push.local_step - push.num_steps
                     own.coverage.on_merged(round_.fragment, start, push.local_step)
@@ -200,12 +201,13 @@ class Account:
         return self._pace.settings.keeps_delayed_steps and not is_lost
 
     def _credit(
-        self, own: LearnerAccount, push: ContributionRecord, fragment: int, usual_steps: int
+        self, own: LearnerAccount, push: ContributionRecord, round_: Round, usual_steps: int
     ) -> None:
         """Counts a push as merged, and the unmerged steps before it as overwritten or discarded.
 
-        ``usual_steps`` is the median number of inner steps in the round's pushes.
+        ``usual_steps`` is the median number of inner steps per sync in the round's pushes.
         """
+        fragment = round_.fragment
         settings = self._pace.settings
         # An error in this estimate does not add up: the fragment's next round settles the rest.
         num_later = max(own.local_step - push.local_step, 0) * push.num_tokens // push.num_steps
@@ -219,7 +221,8 @@ class Account:
         own.merged = _countable(own.merged + push.num_tokens)
         own.overwritten = _countable(own.overwritten + min(num_lost, num_ordinary))
         # An outage or a slow link lengthens all pushes alike, and so leaves this figure as it is.
-        per_sync = settings.sync_interval * push.num_tokens / usual_steps
+        num_steps = usual_steps * round_.num_syncs[push.learner_id]
+        per_sync = settings.sync_interval * push.num_tokens / num_steps
         own.num_averaged = min(own.num_averaged + 1, _AVERAGED_SYNCS * self._pace.num_fragments)
         own.tokens_per_sync += (per_sync - own.tokens_per_sync) / own.num_averaged
 

@@ -482,6 +482,7 @@ class PushHandler:
             header.num_steps,
             weight,
         )
+        round_.num_syncs[name] = 1 + header.num_missed
         learner.num_accepted += 1
         learner.merged_steps[fragment] = header.local_step
         state.scale.observe(fragment, name, norm, header.num_steps)

@@ -169,6 +169,7 @@ class Round:
         grace_ended_at: when the learners were asked.
         pending: pulled learners whose pushes are undecided.
         accepted: contributions in order of accumulation.
+        num_syncs: by accepted learner, the syncs whose work its push holds.
         transfers_s: the time that each of them took from its pull, seconds, unless it was early.
         on_time_s: the longest time of a push that was on time, seconds; see `links`.
         is_overdue: True once a push has outlasted its adaptive limit since the grace window.
@@ -201,6 +202,7 @@ class Round:
     grace_ended_at: float = 0.0
     pending: dict[str, Pending] = field(default_factory=dict)
     accepted: dict[str, ContributionRecord] = field(default_factory=dict)
+    num_syncs: dict[str, int] = field(default_factory=dict)
     transfers_s: list[float] = field(default_factory=list)
     on_time_s: float = 0.0
     is_overdue: bool = False
