@@ -71,15 +71,3 @@ def test_only_a_broken_guarantee_fails_a_site(site, change, verdict):
     good = Trial(site, 120, 0, 120, 0, excess=0.02, unguarded_excess=0.1)
     assert site_report([good]).rstrip().endswith("| holds |")
     assert verdict in site_report([good, good._replace(**change)])
-
-
-def test_a_site_that_is_rarely_merged_is_not_taken_for_most_of_the_fleet(fleet):
-    """Its pushes hold several syncs' tokens, but only one site in four is missing between them."""
-    fork = fleet.fork()
-    for _ in range(3):
-        fork.connect("learner-0", is_connected=False)
-        num_damped = fork.num_damped
-        fork.run_rounds(7 * len(fork.states))
-        assert fork.num_damped == num_damped
-        fork.connect("learner-0", is_connected=True)
-        fork.run_rounds(len(fork.states))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from fractions import Fraction
 
 import pytest
@@ -10,7 +11,7 @@ from hypothesis import strategies as st
 
 from decoupled_diloco.errors import DilocoError, Reason
 from synchronizer_server.core.effects import AcceptPush
-from synchronizer_server.core.events import PushOpened
+from synchronizer_server.core.events import PushOpened, PushStaged
 from synchronizer_server.core.weights import MAX_STEPS, MAX_TOKENS, contribution_weight, weight_of
 from tests.support.core.script import Script, only, settings
 
@@ -69,3 +70,21 @@ def test_the_work_of_several_syncs_weighs_as_one_and_fades_with_age(num_syncs, e
     counters = 12 * num_syncs, 120 * num_syncs, 12 * num_syncs
     push = PushOpened(None, 1, None, *counters, num_missed=num_syncs - 1)
     assert weight_of(push, "tokens") == expected
+
+
+@pytest.mark.parametrize("names", ["ab", "abcd"])
+def test_a_late_push_does_not_make_its_site_seem_larger(names):
+    """Otherwise the fleet would seem to have lost most of its tokens whenever that site is away."""
+    script = Script(settings(num_learners=len(names))).warm(*names)
+    script.report(*names)
+    state = script.core.state
+    for name in names:
+        state.account.of(name).num_averaged = 0
+    late = replace(script.header("a", tokens=40, num_steps=4), num_missed=3)
+    script.feed(late)
+    script.feed(PushStaged(key=late.key, norm=1.0))
+    for name in names[1:]:
+        script.push(name, tokens=10)
+    script.merged(late.key.global_step)
+    sizes = {state.account.of(name).tokens_per_sync for name in names}
+    assert sizes == {10 * state.settings.sync_interval}
