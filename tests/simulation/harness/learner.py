@@ -55,7 +55,9 @@ class SimulatedLearner(Process):
         held: the newest published copy of each fragment that its latest run received.
         sent: the outer gradients that its latest run pushed.
         terms: the terms that its latest run has joined.
-        unanswered: the pushes of that run about which no leader has given a verdict.
+        rounds_seen: the (term, global step) of each update that this run has received.
+        pushed: the steps of each of its pushes.
+        unanswered: those pushes about which no leader has given a verdict.
         was_overwritten: whether that run has given up work for cause.
         exchange: the state that its latest run shares with the background worker.
     """
@@ -79,6 +81,8 @@ class SimulatedLearner(Process):
         self.num_steps = 0
         self._has_entered = False
         self.terms: list[int] = []
+        self.rounds_seen: set[tuple[int, int]] = set()
+        self.pushed: dict[PullRequest, Stretch] = {}
         self.unanswered: dict[PullRequest, Stretch] = {}
         self.was_overwritten = False
         self.slow_until = 0.0
@@ -104,6 +108,8 @@ class SimulatedLearner(Process):
         self._pulled = {}
         self._accepted_at = {}
         self.terms = []
+        self.rounds_seen = set()
+        self.pushed = {}
         self.unanswered = {}
         self.was_overwritten = False
         self._has_entered = False
@@ -192,10 +198,12 @@ class SimulatedLearner(Process):
         self.was_overwritten = True
 
     def _on_push_rejected(self, _: None, work: PushWork, **__: object) -> None:
+        self.pushed.pop(work.answer.pull, None)
         self.unanswered.pop(work.answer.pull, None)
 
     def _on_update(self, _: None, update: Update) -> None:
         self.held[update.fragment] = update
+        self.rounds_seen.add((update.version.term, update.version.global_step))
         self.environment.oracle.on_update_received(
             update.fragment, update.version, np.asarray(update.vector)
         )
@@ -218,7 +226,7 @@ class SimulatedLearner(Process):
         counted = work.answer.counters.num_steps
         assert counted <= uncredited, f"{self.name} counts {counted} of {uncredited} new steps"
         stretch = Stretch(model.number, pull.fragment, first, last)
-        self.unanswered[pull] = stretch
+        self.pushed[pull] = self.unanswered[pull] = stretch
         key = (pull.term, pull.global_step, stamp.local_step)
         self._pulled[key] = (stretch, work.capture.vector.numpy().copy())
 

@@ -1,8 +1,10 @@
 """The invariant that at least 99 % of each surviving learner's steps reach the model.
 
 A step is lost in a fragment if no round of the final lineage has merged it, and its learner has it
-no longer. Two kinds of loss are excused, because any other rule could merge a step twice or keep
-harmful work: an overwrite for cause, and a push whose round has ended without any answer arriving.
+no longer. Three kinds of loss are excused, because any other rule could merge a step twice or
+keep harmful work: an overwrite for cause, a push whose round has ended without any answer arriving,
+and a push whose round was redone by a leader of which the learner has never heard. Fleets that have
+lost a published round are not judged.
 """
 
 from __future__ import annotations
@@ -42,6 +44,10 @@ def check_work(fleet: SimulatedFleet, tip: Key | None) -> Iterator[str]:
             # The next leader that it joins tells it which rounds are that leader's own.
             next_term = min((x for x in learner.terms if x > pull.term), default=0)
             if terms.get(pull.global_step) != next_term:
+                lost[pull.fragment] -= set(range(stretch.first + 1, stretch.last + 1))
+        for pull, stretch in learner.pushed.items():
+            term = terms.get(pull.global_step, pull.term)
+            if term not in learner.terms and (term, pull.global_step) not in learner.rounds_seen:
                 lost[pull.fragment] -= set(range(stretch.first + 1, stretch.last + 1))
         if (num_lost := sum(map(len, lost))) > (1 - LEAST_SHARE) * num_steps:
             yield f"{num_lost} of {num_steps} steps of {learner.name} never reach the model"
