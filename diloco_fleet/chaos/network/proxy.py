@@ -32,6 +32,7 @@ import psutil
 
 from decoupled_diloco.rpc.channel import Address, parse_address
 from decoupled_diloco.rpc.reachability import is_set_within
+from decoupled_diloco.security.accounts import is_own
 
 T = TypeVar("T")
 
@@ -286,6 +287,9 @@ class ProxiedLink:
             task.cancel()
 
     async def _admits(self, client: socket.socket) -> bool:
+        # The target sees this process's account, so it cannot keep other accounts out itself.
+        if not await asyncio.to_thread(is_own, client.getpeername(), client.getsockname()):
+            return False
         if self._client_pid is None:
             return True
         pid = self._client_pid()

@@ -20,6 +20,7 @@ from decoupled_diloco.errors import UsageError
 from diloco_fleet.chaos.network.proxy import BUFFER_BYTES, ProxiedLink, Proxies, Way
 from diloco_fleet.chaos.process.wiring import Wiring
 from diloco_fleet.local.process import ProcessSpec
+from tests.support.accounts import as_another_account
 
 PATIENCE_S = 60.0
 MOMENT_S = 0.3
@@ -317,3 +318,9 @@ def test_only_a_synchronizer_can_use_the_addresses_that_it_tells_learners(proxie
     with socket.create_connection((host, port)) as peer, server.accept() as accepted:
         peer.sendall(b"!")
         assert accepted.recv(1) == b"!"
+
+
+def test_another_account_is_not_passed_on_as_the_owner(server: Server, proxies: Proxies) -> None:
+    link = proxies.link("test", server.address)
+    with as_another_account(), pytest.raises(ConnectionResetError), connect(link) as near:
+        near.recv(1)
