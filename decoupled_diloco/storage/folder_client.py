@@ -33,8 +33,9 @@ class FolderFileSystem(AbstractFileSystem):  # type: ignore[misc]
     def request(self, method: str, path: str, body: bytes = b"", **query: object) -> bytes:
         """Returns the body of the server's answer. Raises ``OSError``."""
         host, _, name = path.partition("/")
-        # Machines that have joined with a code share no private key.
-        key = os.environ.get("DILOCO_CHECKPOINTS_KEY") or os.environ.get("DILOCO_TLS_KEY")
+        # Machines that have joined with a code share no private key. The variable lacks our
+        # prefix, under which every program refuses what is no setting.
+        key = os.environ.get("CHECKPOINTS_KEY_FILE") or os.environ.get("DILOCO_TLS_KEY")
         headers = {"Authorization": token_of(Path(key))} if key else {}
         connection = http.client.HTTPConnection(host, self._port, timeout=TIMEOUT_S)
         try:
