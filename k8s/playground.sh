@@ -49,7 +49,7 @@ install_chart() { # CLUSTER [flags of helm]
     helm upgrade --install run "$HERE/chart" --kube-context "kind-$1" --namespace diloco \
         --values "$HERE/playground.yaml" --values values.yaml \
         --set "image=$image,imagePullPolicy=IfNotPresent,learner.gpus=0,tls.mode=secrets,hub.serviceType=ClusterIP" \
-        --set "datacenters.dc-a=$LEARNERS,run.num_learners=$LEARNERS" "${@:2}" |
+        --set "learners=$LEARNERS,datacenters.dc-a=$LEARNERS,run.num_learners=$LEARNERS" "${@:2}" |
         sed -n '/^WARNING/,/^$/p'
 }
 

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# Brings what a synchronizer in another datacenter needs from the hub to its cluster: its certificates, which are
-# issued and renewed in the hub, and the secrets that all synchronizers share. It takes a new certificate without
-# a restart; run this again before it runs out.
+# Brings what a synchronizer in another datacenter needs from the hub to its cluster: its certificates, the chart's
+# own authority, and the secrets that all synchronizers share. It takes a new certificate without a restart. Unless
+# tls.mode is auto, run this again before that runs out.
 #
 #   k8s-copy-standby.sh HUB-CONTEXT DATACENTER-CONTEXT [NAMESPACE]
 #
@@ -18,10 +18,12 @@ hub=$1 there=$2 namespace=${3:-diloco}
 kubectl --context "$there" get namespace "$namespace" >/dev/null 2>&1 ||
     kubectl --context "$there" create namespace "$namespace" >/dev/null
 names=(synchronizer synchronizer-2-tls)
-shards=synchronizer-2-shard-tls
-if [[ $(kubectl --context "$hub" --namespace "$namespace" get secret $shards --ignore-not-found --output name) == "secret/$shards" ]]; then
-    names+=("$shards")
-fi
+hub_has() {
+    [[ $(kubectl --context "$hub" --namespace "$namespace" get secret "$1" --ignore-not-found --output name) == "secret/$1" ]]
+}
+if hub_has synchronizer-2-shard-tls; then names+=(synchronizer-2-shard-tls); fi
+# The operator needs a certificate most when the hub is lost. Beside the authority's key, it grants nothing more.
+if hub_has authority; then names+=(authority operator-tls); fi
 for name in "${names[@]}"; do
     # Copy only the data. The Secret's metadata is of no use in the other cluster.
     if ! files=$(kubectl --context "$hub" --namespace "$namespace" get secret "$name" --output \

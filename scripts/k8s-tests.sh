@@ -47,7 +47,7 @@ step() { echo "cluster tests: $* ($SECONDS s)"; }
 # Everything that these tests create in an existing namespace, including volume claims.
 clear_namespace() {
     kubectl --namespace "$K8S_NAMESPACE" delete --selector "$TEST" --cascade=foreground --timeout=600s \
-        statefulsets,jobs,pods,services,configmaps,secrets,serviceaccounts,poddisruptionbudgets,networkpolicies >/dev/null &&
+        deployments,statefulsets,jobs,pods,services,configmaps,secrets,serviceaccounts,roles,rolebindings,poddisruptionbudgets,networkpolicies >/dev/null &&
         kubectl --namespace "$K8S_NAMESPACE" delete --selector "$TEST" --timeout=600s persistentvolumeclaims >/dev/null
 }
 

@@ -16,6 +16,12 @@ datacenter: local
 # With roles `hub` and `datacenter`: the number of learners of every datacenter, by name.
 datacenters: {}
 
+# `learners` stops the learners and the evaluator, and `all` the servers too. The run is kept.
+stop: ""
+# For a trial of an upgrade: the output of `helm get values --all`. Only the first learner then gets the
+# new image, command and learner's values. `diloco up` uses this.
+previous: {}
+
 # Section [run] of docs/configuration.md. num_learners defaults to all learners. The length is
 # total_tokens, such as 20B, total_global_steps (0 trains until you stop the run) or epochs. By default
 # a command makes one pass over its data, and the shipped trainer takes 800 global steps. An upgrade
@@ -155,11 +161,11 @@ evaluator:
   # Seconds in which a stopped evaluator writes the model.
   graceSeconds: 120
 
-# A small pod that lets killed pods return within ten seconds, draws the secrets of a rendered chart,
-# and records which run the volumes hold. It runs synchronizer.image, and takes the same keys for its
-# pod as the router. Turn it on if you may create a Role in the namespace.
+# A small pod that issues the certificates, and brings back killed pods and the learners of a lost node.
+# It runs synchronizer.image, and takes the same keys for its pod as the router. Turn it off only if you
+# may not create a Role in the namespace, and then choose another tls.mode.
 caretaker:
-  enabled: false
+  enabled: true
 
 redis:
   image: redis:7-bookworm
@@ -184,9 +190,10 @@ redis:
     ports: [6379, 26379]
 
 tls:
-  # `none` is plaintext, for role `all` in a private cluster. `cert-manager` issues certificates.
-  # `secrets` mounts those that `diloco certs secrets` prints.
-  mode: none
+  # With `auto`, the hub has an authority of its own, and datacenters join it with a code. `cert-manager`
+  # issues the certificates instead, and `secrets` mounts those that `diloco certs secrets` prints.
+  # `none` is plaintext, for role `all` in a private cluster.
+  mode: auto
   # Peers that are refused despite a valid certificate, each as ROLE/NAME.
   denied: []
 
@@ -198,6 +205,10 @@ hub:
   # Role `datacenter`: the DNS names or IP addresses of those two Services, and their networks.
   addresses: []
   networks: [0.0.0.0/0]
+  # Role `datacenter` with tls.mode `auto`: the codes of `diloco invite --days inf` for its learners and
+  # its relay. They are kept in Secret `join` as `code` and `relay-code`, which you may also create yourself.
+  code: ""
+  relayCode: ""
 
 networkPolicy:
   # Denies all traffic of the fleet's pods but their own, DNS, and the following.

@@ -10,6 +10,7 @@ import pytest
 from tests.compatibility.charts import lasting_fields, schema_entries
 from tests.compatibility.versions import NEWEST, recorded, releases_from
 from tests.support.deploy.chart import CHART, IMAGE, fake_cluster, helm_template, render_text
+from tests.support.deploy.chart_values import WITHOUT_CARETAKER
 from tests.support.deploy.manifests import of_kind, walk
 
 READINGS = {
@@ -71,8 +72,9 @@ def test_the_defaults_of_an_older_chart_are_refused_by_name(tmp_path):
 
 @pytest.mark.integration
 def test_the_defaults_of_the_previous_release_render_like_todays(reusing):
-    """Their length is no longer the default of a command, but a run that has it keeps it."""
-    values = json.dumps({"image": IMAGE, "command": "train", "run": {"total_global_steps": 800}})
+    """A release that reuses its values keeps its length and its plaintext, and has no caretaker."""
+    former = {"run": {"total_global_steps": 800}, **WITHOUT_CARETAKER}
+    values = json.dumps({"image": IMAGE, "command": "train", **former})
     # Each rendering draws new secrets.
     reused, fresh = (
         [x for x in render_text(values, each) if x["kind"] != "Secret"] for each in (reusing, CHART)

@@ -33,11 +33,15 @@ from tests.support.deploy.chart_values import (
     CASES,
     CERT_MANAGER,
     CLUSTERS,
+    CODES,
     COMMAND,
     DATACENTER,
     EXTERNAL,
     HUB,
+    JOINED,
+    PLAINTEXT,
     SENTINEL,
+    WITHOUT_CARETAKER,
 )
 from tests.support.deploy.manifests import (
     ROOT,
@@ -174,7 +178,17 @@ def test_the_schema_has_every_setting_that_a_user_may_give():
         ({"run": {"num_fragments": RunSettings().overlap}}, "raise run.num_fragments"),
         ({"run": {"codec_down": "int3"}}, 'run.codec_down is "int3"'),
         (HUB | CERT_MANAGER, "role hub needs datacenters"),
-        (HUB | {"datacenters": {"a": 1}}, "between clusters need TLS"),
+        (HUB | JOINED | PLAINTEXT, "between clusters need TLS"),
+        (DATACENTER | JOINED | {"learners": 5}, "datacenters gives the number of learners"),
+        (HUB | JOINED | {"learners": 5}, "datacenters gives the number of learners"),
+        ({"caretaker": {"enabled": False}}, "set tls.mode to secrets or cert-manager"),
+        ({"tls": {"mode": "none", "denied": ["learner/a"]}}, "tls.denied names certificates"),
+        (HUB | JOINED | CODES, "for a release with role datacenter and tls.mode auto"),
+        (
+            DATACENTER | JOINED | {"relay": {"enabled": True}, "hub": {"code": "a.b"}},
+            "hub.code and hub.relayCode together",
+        ),
+        (HUB | JOINED | {"standby": {"address": "a.example"}}, "needs standby.datacenter"),
         (CLUSTERS, "datacenters needs role hub or datacenter"),
         (CLUSTERS | {"role": "datacenter"}, "set it to one of dc-a, dc-b"),
         (CLUSTERS | DATACENTER | {"hub": {}}, "needs hub.addresses"),
@@ -278,7 +292,7 @@ def test_torchrun_forms_one_island_of_each_job(monkeypatch):
         assert torchrun.master_addr == f"{job['metadata']['name']}-0.{pod['subdomain']}"
         assert find(resources, "Service", pod["subdomain"])["spec"]["publishNotReadyAddresses"]
         assert (variables["LEARNER_INDEX"], job["spec"]["completions"]) == (str(index), 3)
-        assert [x["name"] for x in walk(pod, "secret")] == [f"learner-tls-{index}"]
+        assert [*walk(pod, "secretName")] == [f"learner-tls-{index}"]
         assert [*walk(pod, "nvidia.com/gpu")] == ["8", "8"]
         assert job["metadata"]["labels"]["kueue.x-k8s.io/queue-name"] == "gpus"
 
@@ -293,9 +307,7 @@ def test_the_users_variables_volumes_and_resources_are_applied():
         "resources": {"requests": {"memory": "64Gi"}},
     }
     learner = own | {"gpus": 1, "securityContext": {"readOnlyRootFilesystem": False}}
-    resources = render(
-        learner=learner, synchronizer=own, evaluator=own, caretaker={"enabled": False}
-    )
+    resources = render(learner=learner, synchronizer=own, evaluator=own, **WITHOUT_CARETAKER)
     for pod in (x for x in pods(resources) if x.name != "StatefulSet/redis"):
         assert pod.spec["volumes"][-1] == own["volumes"][0]
         for _, container in pod.containers():
@@ -344,9 +356,9 @@ def test_an_external_redis_gets_its_password_and_certificates_from_secrets():
 
 
 def test_printed_secrets_hold_every_file_that_the_pods_read(tmp_path, monkeypatch):
-    """Runs the guide's commands, and mounts their Secrets as the kubelet does."""
+    """Runs the page's commands, and mounts their Secrets as the kubelet does."""
     monkeypatch.chdir(tmp_path)
-    guide = (ROOT / "docs/helm.md").read_text().replace("\\\n", "")
+    guide = (CHART / "README.md").read_text().replace("\\\n", "")
     secrets = {}
     for line in re.findall(r"(?m)^diloco certs ([^|\n]*)", guide):
         done = CliRunner().invoke(certs, shlex.split(line), catch_exceptions=False)
@@ -357,10 +369,6 @@ def test_printed_secrets_hold_every_file_that_the_pods_read(tmp_path, monkeypatc
     for role in (HUB, DATACENTER):
         resources = render(**values | role)
         assert not of_kind(resources, "Certificate", "Issuer")
-        for source in walk(resources, "secret"):
-            if source.get("secretName") in secrets:
-                keys = secrets[source["secretName"]]["data"]
-                source["items"] = [{"key": key, "path": key} for key in keys]
         given = [
             x | {"metadata": x["metadata"] | {"namespace": "diloco"}} for x in secrets.values()
         ]

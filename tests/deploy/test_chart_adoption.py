@@ -34,6 +34,7 @@ STANDBY = SITES | {
 LEARNER_CERTIFICATES = {
     f"Certificate/{datacenter}-{index}" for datacenter in ("dc-a", "dc-b") for index in (0, 1)
 }
+HUB_CERTIFICATES = LEARNER_CERTIFICATES | {f"Certificate/synchronizer-{index}" for index in (0, 1)}
 RULES = {"PrometheusRule/decoupled-diloco-synchronizer", "ConfigMap/decoupled-diloco-dashboard"}
 MOVES = {
     "overlays/local": (LOCAL, set()),
@@ -51,11 +52,11 @@ MOVES = {
             "Certificate/learner-local-1",
         },
     ),
-    "overlays/hub": (SITES | HUB, LEARNER_CERTIFICATES),
+    "overlays/hub": (SITES | HUB, HUB_CERTIFICATES),
     "overlays/dc-a": (SITES | DATACENTER, set()),
     "tests/hub-shards": (
         SITES | HUB | {"synchronizer": {"shards": 3}},
-        {*LEARNER_CERTIFICATES, *(f"Certificate/synchronizer-{index}-shard" for index in (0, 1))},
+        {*HUB_CERTIFICATES, *(f"Certificate/synchronizer-{index}-shard" for index in (0, 1))},
     ),
     "tests/hub-gateway-monitoring": (
         SITES | HUB | MONITORING | {"hub": {"serviceType": "ClusterIP"}},
@@ -63,7 +64,12 @@ MOVES = {
     ),
     "overlays/hub-standby": (
         STANDBY | HUB,
-        {*LEARNER_CERTIFICATES, "Service/synchronizer-2", "Service/redis-outside"},
+        {
+            *HUB_CERTIFICATES,
+            "Certificate/synchronizer-2",
+            "Service/synchronizer-2",
+            "Service/redis-outside",
+        },
     ),
     "overlays/dc-b-standby": (
         STANDBY | {"role": "datacenter", "datacenter": "dc-b"},
@@ -187,7 +193,8 @@ def test_public_secrets_are_replaced_and_certificates_keep_their_secrets(move):
     old, remaining, new = move
     assert not of_kind(remaining, "Secret")
     has_hub = "StatefulSet/redis" in map(name_of, old)
-    assert [own_name(secret) for secret in of_kind(new, "Secret")] == ["synchronizer"] * has_hub
+    drawn = [own_name(secret) for secret in of_kind(new, "Secret") if "data" in secret]
+    assert drawn == ["synchronizer"] * has_hub
 
     def identities(resources: list[Resource]) -> dict[str, object]:
         specs = [certificate["spec"] for certificate in of_kind(resources, "Certificate")]

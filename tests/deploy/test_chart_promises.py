@@ -28,7 +28,7 @@ from synchronizer_server.cli import cli as diloco_synchronizer
 from synchronizer_server.membership import RedisClient
 from synchronizer_server.settings import ServerSettings
 from tests.support.deploy.chart import CHART, render, with_plain_names
-from tests.support.deploy.chart_values import CASES, CERT_MANAGER, MONITORING
+from tests.support.deploy.chart_values import CASES, CERT_MANAGER, MONITORING, WITHOUT_CARETAKER
 from tests.support.deploy.manifests import (
     K8S,
     ROOT,
@@ -41,7 +41,6 @@ from tests.support.deploy.manifests import (
     pods,
     walk,
 )
-from tests.support.messages import mentions
 
 pytestmark = pytest.mark.integration
 
@@ -100,7 +99,7 @@ def test_the_addresses_are_such_as_are_read(case: str) -> None:
         if "DILOCO_REDIS" in variables and "redis" not in CASES[case]:
             address = variables["DILOCO_REDIS"]
             assert RedisClient(address, "run").where == "redis:6379"
-            assert address.startswith("rediss:" if "DILOCO_TLS_CA" in variables else "redis:")
+            assert address.startswith("redis:" if case == "plaintext" else "rediss:")
 
 
 @pytest.mark.parametrize("case", CASES)
@@ -109,8 +108,9 @@ def test_connections_use_certificates_or_explicit_plaintext(case: str) -> None:
         if container["name"] in ("synchronizer", "shard", "learner", "evaluator"):
             variables = environment(container)
             plain = variables.get("DILOCO_INSECURE") == "true"
-            assert plain != ("DILOCO_TLS_CERT" in variables), container["name"]
-            assert plain == ("tls" not in CASES[case])
+            sources = variables.keys() & {"DILOCO_TLS_CERT", "DILOCO_AUTHORITY", "DILOCO_JOIN_CODE"}
+            assert len(sources) == (not plain), container["name"]
+            assert plain == (case == "plaintext")
 
 
 @pytest.mark.parametrize("case", CASES)
@@ -156,24 +156,20 @@ def test_grpc_probes_ask_at_the_health_address() -> None:
         assert {probe["port"] for probe in walk(container, "grpc")} == {address.port}
 
 
-def test_a_learner_logs_that_it_waits_for_its_certificate(tmp_path: Path) -> None:
-    [_, container] = containers(render(**CASES["datacenter"]), "certificate")
-    script = container["args"][0].replace("/etc/diloco/tls", str(tmp_path))
-    # Nothing there at first; the wait brings it.
-    (tmp_path / "1").mkdir()
-    sleep = tmp_path / "sleep"
-    sleep.write_text(f"#!/bin/sh\necho pem > {tmp_path}/1/tls.crt\n")
-    sleep.chmod(0o755)
-    done = subprocess.run(
-        [*container["command"], script],
-        env={"PATH": f"{tmp_path}:{os.environ['PATH']}", "LEARNER_INDEX": "1"},
-        capture_output=True,
-        text=True,
-        check=True,
-        timeout=60,
-    )
-    assert mentions(done.stdout.splitlines()[0], "Secret", "learner-tls-1")
-    assert len(done.stdout.splitlines()) == 1
+@pytest.mark.parametrize("case", CASES)
+def test_no_pod_starts_before_the_files_of_its_secrets_exist(case: str) -> None:
+    """The kubelet would mount an empty Secret, and the process would fail for good."""
+    for pod in pods(render(**CASES[case])):
+        for source in walk(pod.spec["volumes"], "secret"):
+            assert source["items"], pod.name
+            assert not source.get("optional"), pod.name
+
+
+@pytest.mark.parametrize("mode", ["auto", "secrets"])
+def test_a_learner_sees_only_its_own_key(mode: str) -> None:
+    learners = [x for x in pods(render(tls={"mode": mode})) if x.name.startswith("Job/learner")]
+    keys = [[x["key"] for x in next(walk(pod.spec["volumes"], "items"))] for pod in learners]
+    assert keys == [[f"local-{x}.crt", f"local-{x}.key", "ca.crt"] for x in range(2)]
 
 
 @pytest.mark.parametrize("case", ["command", "datacenter"])
@@ -199,7 +195,7 @@ def test_synchronizers_can_hear_from_each_other_before_either_is_ready(case: str
 
 def test_a_stop_lasts_longer_than_what_is_to_be_finished() -> None:
     [drain_s] = [x.default for x in settings_of(ServerSettings) if x.name == "drain_s"]
-    for pod in pods(render(synchronizer={"shards": 2}, caretaker={"enabled": False})):
+    for pod in pods(render(synchronizer={"shards": 2}, **WITHOUT_CARETAKER)):
         seconds = pod.spec["terminationGracePeriodSeconds"]
         if pod.name == "StatefulSet/synchronizer":
             assert seconds > 2 * drain_s

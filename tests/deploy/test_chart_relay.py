@@ -85,9 +85,9 @@ def test_the_hub_issues_a_certificate_for_the_names_of_each_datacenters_relays()
     assert certificate["uris"] == ["spiffe://diloco/relay/dc-a"]
     assert {"server auth", "client auth"} <= set(certificate["usages"])
     assert set(certificate["dnsNames"]) == HOSTS
-    assert problems(there) == [
+    assert set(problems(there)) == {
         f"StatefulSet/relay-dc-a: there is no Secret {certificate['secretName']}"
-    ]
+    }
     for host in HOSTS:
         service = find(there, "Service", host)["spec"]
         assert service["selector"]["statefulset.kubernetes.io/pod-name"] == host

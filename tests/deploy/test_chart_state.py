@@ -1,15 +1,17 @@
 """The chart keeps the learners' state across restarts and upgrades, and restores snapshots."""
 
 import json
+import threading
 
 import pytest
 
-from decoupled_diloco.storage.folder_server import PORT
+from decoupled_diloco.storage.folder_client import FolderFileSystem
+from decoupled_diloco.storage.folder_server import PORT, FolderServer
 from learner_client.cli import cli as learner_cli
 from learner_client.config.environment import read_environment
 from synchronizer_server.cli import restore
 from tests.support.deploy.chart import helm_template, install_notes, problems, render
-from tests.support.deploy.chart_values import COMMAND, ISLANDS
+from tests.support.deploy.chart_values import CASES, COMMAND, ISLANDS
 from tests.support.deploy.manifests import (
     containers,
     environment,
@@ -74,6 +76,22 @@ def test_the_pods_of_an_island_share_its_claim_through_a_server(mode):
     command = learner_cli.commands[container["command"][1]]
     given = command.make_context("", [".", *container["args"][1:]]).params
     assert (given["insecure"], given["key"] is None) == (mode == "none",) * 2
+
+
+def test_a_joined_island_and_its_server_derive_their_token_from_the_code(tmp_path, monkeypatch):
+    resources = render(**CASES["joined datacenter"])
+    job, server = learner_jobs(resources)[0], find(resources, "Deployment", "checkpoints-0")
+    assert [*walk(job, "secret")] == [*walk(server, "secret")] != []
+    assert str(settings(resources).checkpoints).startswith("diloco://")
+    [container] = server["spec"]["template"]["spec"]["containers"]
+    path = container["args"][-1].removeprefix("--key=")
+    (code := tmp_path / "code").write_text("a.learners")
+    for name, value in environment(containers(resources, "learner")[0]).items():
+        if value == path:
+            monkeypatch.setenv(name, str(code))
+    with FolderServer(("127.0.0.1", 0), tmp_path, code) as served:
+        threading.Thread(target=served.handle_request, daemon=True).start()
+        assert FolderFileSystem(served.server_port).ls("127.0.0.1")
 
 
 def test_islands_with_a_location_need_no_claim():

@@ -7,7 +7,8 @@ import pytest
 import yaml
 
 from tests.support.deploy.chart import CHART, NOTES_AS_RESOURCE, fake_cluster, helm, render
-from tests.support.deploy.manifests import environment, find, of_kind
+from tests.support.deploy.chart_values import CASES, WITHOUT_CARETAKER
+from tests.support.deploy.manifests import environment, find, name_of, of_kind, parse, walk
 
 pytestmark = pytest.mark.integration
 
@@ -156,7 +157,7 @@ BEGUN = INSTALLED | {"run": {"data_mode": "shards"}, "trainer": {"seed": 0, "bat
 def test_a_change_that_the_store_would_refuse_never_asks_for_a_stop(upgrade, change, message):
     running = render(**BEGUN)
     stopped = stores(running, finished=False)
-    without_caretaker = render(**BEGUN, caretaker={"enabled": False})
+    without_caretaker = render(**BEGUN, **WITHOUT_CARETAKER)
     for live in (running + stopped, stopped, without_caretaker):
         error = upgrade(live, change)
         assert message in error
@@ -185,7 +186,7 @@ def test_a_run_with_leases_is_told_how_to_add_learners_without_a_stop(upgrade):
 
 @pytest.mark.parametrize("has_caretaker", [True, False])
 def test_the_way_back_from_refused_settings_is_open(apply, upgrade, has_caretaker):
-    live = render(**BEGUN, learners=3, caretaker={"enabled": has_caretaker})
+    live = render(**BEGUN, learners=3, **({} if has_caretaker else WITHOUT_CARETAKER))
     live += stores(render(**BEGUN), finished=False) if has_caretaker else []
     live.append(synchronizer("synchronizer-0", exit_code=64, is_ready=False))
     assert "delete pod" in notes_of(apply(live, SHARDS, "--is-upgrade"))
@@ -213,3 +214,77 @@ def test_an_install_that_takes_over_a_run_must_repeat_its_settings(apply):
     repeated = "trainer.batch_size=2,trainer.learning_rate=1e-3"
     assert apply(live, repeated, manager="kubectl").returncode == 0
     assert apply(live, "trainer.batch_size=4").returncode == 0, "a stopped release may change"
+
+
+def test_a_plaintext_fleet_may_move_to_tls_while_it_runs_but_not_back(upgrade):
+    assert upgrade(render(**INSTALLED, **WITHOUT_CARETAKER), "learners=2") == ""
+    for mode in ("none", "secrets"):
+        assert "Stop it" in upgrade(render(**INSTALLED), f"tls.mode={mode}")
+
+
+def learner_jobs(resources):
+    return [x for x in of_kind(resources, "Job") if name_of(x).startswith("Job/learner")]
+
+
+@pytest.mark.parametrize("end", ["Complete", "Failed"])
+def test_an_upgrade_brings_back_a_learner_whose_job_has_ended(apply, end):
+    def upgraded(live):
+        done = apply(live, "image=train:1", "--is-upgrade")
+        assert done.returncode == 0, done.stderr
+        return learner_jobs(parse(done.stdout))
+
+    names, jobs = set(), learner_jobs(render(**INSTALLED))
+    for _ in range(2):
+        names.add(name_of(jobs[1]))
+        jobs[1]["status"] = {"conditions": [{"type": end, "status": "True"}]}
+        before, jobs = jobs, upgraded(jobs)
+        assert name_of(jobs[0]) == name_of(before[0])
+        assert name_of(jobs[1]) not in names
+    assert [*map(name_of, upgraded(jobs))] == [*map(name_of, jobs)], "a running one stays"
+    finished = stores(render(**INSTALLED), finished=True)
+    assert [*map(name_of, upgraded(before + finished))] == [*map(name_of, before)]
+
+
+def workloads(resources):
+    found = of_kind(resources, "Job", "StatefulSet", "Deployment")
+    return {name_of(x): x for x in found if name_of(x) != "Deployment/caretaker"}
+
+
+@pytest.mark.parametrize("case", ["command", "joined datacenter"])
+def test_a_trial_changes_only_the_first_learner(case):
+    defaults = yaml.safe_load((CHART / "values.yaml").read_text())
+    old = CASES[case] | {"image": "train:1"}
+    old["learner"] = old.get("learner", {}) | {"env": [{"name": "OLD", "value": "1"}]}
+    previous = defaults | {
+        key: defaults[key] | x if isinstance(x, dict) else x for key, x in old.items()
+    }
+    new = CASES[case] | {"image": "train:2", "command": "torchrun train.py --new"}
+    before, during, after = (
+        workloads(render(**x)) for x in (old, new | {"previous": previous}, new)
+    )
+    changed = {name: x for name, x in during.items() if before.get(name) != x}
+    assert {*walk([*changed.values()], "decoupled-diloco/learner-index")} == {"0"}
+    assert all(name.split("/")[1].startswith(("learner-0", "checkpoints-0")) for name in changed)
+    assert changed.items() <= after.items(), "the learner that was tried is not restarted again"
+    assert len(before) == len(during)
+
+
+def test_the_jobs_of_a_trial_are_not_taken_for_those_of_a_failed_upgrade(upgrade):
+    previous = {"image": "train:0", "tls": {"mode": "auto"}}
+    assert upgrade(render(**INSTALLED, previous=previous), "learners=2") == ""
+
+
+def test_a_move_to_tls_has_no_trial():
+    assert render(previous={"image": "train:0", **WITHOUT_CARETAKER}) == render()
+
+
+@pytest.mark.parametrize("case", ["shards", "hub with an authority", "joined datacenter"])
+def test_a_stop_removes_only_workloads_and_the_learners_first(case):
+    running, draining, stopped = (render(**CASES[case], stop=x) for x in ("", "learners", "all"))
+    assert [x for x in running if name_of(x) not in workloads(running)] == stopped
+    servers = {name for name in workloads(running) if name.startswith("StatefulSet/")}
+    assert workloads(draining).keys() == servers != set()
+
+
+def test_the_upgrade_that_stops_a_fleet_may_change_its_settings(upgrade):
+    assert upgrade(render(**INSTALLED), "stop=all,run.quorum=2") == ""

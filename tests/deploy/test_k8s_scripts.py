@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import itertools
 import json
 import os
@@ -13,6 +14,7 @@ import yaml
 
 from tests.deploy.k8s.cluster import COMPONENT, NUM_LEARNERS, PATIENCE_S, Cluster
 from tests.support.deploy import k8s_checks
+from tests.support.deploy.chart import problems
 from tests.support.deploy.manifests import ROOT, name_of, pods
 from tests.support.messages import lines_mention, mentions
 
@@ -217,6 +219,13 @@ def test_the_secrets_of_a_remote_standby_are_copied(tmp_path: Path) -> None:
     assert all(x["data"] == {"tls.crt": "QQ==", "tls.key": "Qg=="} for x in given)
 
 
+def test_a_remote_standby_gets_the_charts_authority_and_its_operator(tmp_path: Path) -> None:
+    found = 'case "$*" in *"authority --ignore-not-found"*) echo secret/authority; exit; esac'
+    machine = Machine(tmp_path, f"{found}\n{COPYING}")
+    done = machine.run("k8s-copy-standby.sh", "hub", "there")
+    assert done.stdout.split()[2:] == ["authority", "operator-tls"], done.stderr
+
+
 def test_a_hub_without_a_remote_standby_is_reported(tmp_path: Path) -> None:
     done = Machine(tmp_path, "exit 1").run("k8s-copy-standby.sh", "hub")
     assert (done.returncode, "usage:" in done.stderr) == (64, True)
@@ -253,7 +262,7 @@ def test_the_manifests_of_the_cluster_tests_are_consistent(
     cluster.__dict__["has_storage"] = has_storage
     resources = cluster.resources
     assert all(x["metadata"]["namespace"] == cluster.namespace for x in resources)
-    found = [what for check in k8s_checks.CHECKS for what in check(resources)]
+    found = problems(copy.deepcopy(resources), k8s_checks.CHECKS)
     assert not found, "\n".join(found)
     images = {c["image"] for pod in pods(resources) for _, c in pod.containers()}
     assert images == {"registry:5000/own/image:7", "redis:8"}

@@ -16,7 +16,7 @@ pytestmark = pytest.mark.integration
 
 
 def test_every_network_policy_peer_matches_a_pod() -> None:
-    everybody = list(pods(render(synchronizer={"shards": 2}, **ISLANDS)))
+    everybody = list(pods(render(synchronizer={"shards": 2}, relay={"enabled": True}, **ISLANDS)))
     for case, values in CASES.items():
         for policy in of_kind(render(**values), "NetworkPolicy"):
             peers = [

@@ -186,10 +186,10 @@ BREAKS: dict[str, tuple[Callable[[list[Resource]], Any], Break]] = {
         lambda x: [y.update(value="/var/lib/diloco/store") for y in
                    container(x, "synchronizer")["env"] if y["name"] == "DILOCO_STORE"],
     ),
-    "Job/learner-0/learner: /etc/diloco/tls/0/tls.key is in no volume": (
+    "Job/learner-0/learner: /etc/diloco/tls/tls.key is in no volume": (
         checks.files,
-        lambda x: [y["projected"]["sources"][0]["secret"]["items"].pop(1)
-                   for y in pod(x, "learner")["volumes"] if "projected" in y],
+        lambda x: [y["secret"]["items"].pop(1)
+                   for y in pod(x, "learner")["volumes"] if "secret" in y],
     ),
     "StatefulSet/redis/redis: /etc/redis-tls/tls.crt is in no volume": (
         checks.files,

@@ -2,11 +2,11 @@
 
 {{- define "diloco.hasHub" }}{{ if ne .Values.role "datacenter" }}true{{ end }}{{ end }}
 {{- define "diloco.hasLearners" }}{{ if ne .Values.role "hub" }}true{{ end }}{{ end }}
-{{- define "diloco.hasTls" }}{{ if ne .Values.tls.mode "none" }}true{{ end }}{{ end }}
 {{- define "diloco.hasShards" }}{{ if gt (int .Values.synchronizer.shards) 1 }}true{{ end }}{{ end }}
 {{- define "diloco.hasRedis" }}{{ if and (include "diloco.hasHub" .) (not .Values.redis.external.url) }}true{{ end }}{{ end }}
 {{- define "diloco.hasEvaluator" }}{{ if and (include "diloco.hasHub" .) .Values.evaluator.enabled }}true{{ end }}{{ end }}
 {{- define "diloco.hasRelay" }}{{ if and (include "diloco.hasLearners" .) .Values.relay.enabled }}true{{ end }}{{ end }}
+{{- define "diloco.hasSeveralPods" }}{{ if gt (int .Values.learner.pods) 1 }}true{{ end }}{{ end }}
 {{- define "diloco.hasTotalTokens" }}{{ if ne (toString (.Values.run.total_tokens | default 0)) "0" }}true{{ end }}{{ end }}
 {{- define "diloco.pinsHosts" }}{{ if and (eq .Values.role "all") .Values.redis.sentinel }}true{{ end }}{{ end }}
 {{- define "diloco.secretName" }}{{ .Values.existingSecret | default "synchronizer" }}{{ end }}
@@ -16,7 +16,38 @@
 {{- define "diloco.standbyDatacenter" }}{{ .Values.standby.datacenter }}{{ end }}
 {{- define "diloco.hasStandby" }}{{ if and (eq .Values.role "datacenter") (eq .Values.datacenter (include "diloco.standbyDatacenter" .)) }}true{{ end }}{{ end }}
 {{- define "diloco.hasSynchronizers" }}{{ or (include "diloco.hasHub" .) (include "diloco.hasStandby" .) }}{{ end }}
-{{- define "diloco.addresses" }}{{ include "diloco.allSynchronizers" . | fromJsonArray | join ":50051," }}:50051{{ end }}
+{{- define "diloco.runsLearners" }}{{ if not .Values.stop }}true{{ end }}{{ end }}
+{{- define "diloco.runsServers" }}{{ if ne (toString .Values.stop) "all" }}true{{ end }}{{ end }}
+
+{{/*
+Fills the second argument with a root context for the workloads that a trial leaves alone. It has
+their `previous` values. A fleet cannot mix TLS modes, so a change of the mode has no trial.
+*/}}
+{{- define "diloco.hold" }}
+{{- $root := first . }}
+{{- $values := omit $root.Values "previous" }}
+{{- $previous := $root.Values.previous | default dict }}
+{{- if eq (dig "tls" "mode" "" $previous) $values.tls.mode }}
+{{- range $key, $old := pick $previous "image" "command" "integration" "imagePullPolicy" "imagePullSecrets" "podLabels" "podSpec" }}
+{{- $_ := set $values $key $old }}
+{{- end }}
+{{- /* The values of an older chart may lack some keys. */}}
+{{- range $key, $old := pick $previous "learner" "checkpoints" "snapshots" "evaluator" }}
+{{- $section := omit (get $values $key) "" }}
+{{- range $name, $value := $old }}{{ $_ := set $section $name $value }}{{ end }}
+{{- $_ := set $values $key $section }}
+{{- end }}
+{{- end }}
+{{- range $key, $value := $root }}{{ $_ := set (last $) $key $value }}{{ end }}
+{{- $_ := set (last .) "Values" $values }}
+{{- end }}
+
+{{/* Not empty if a condition holds for the trial's learner or for the others. Arguments: the root context, its name. */}}
+{{- define "diloco.anyLearner" }}
+{{- $held := dict }}
+{{- include "diloco.hold" (list (first .) $held) }}
+{{- or (include (last .) (first .)) (include (last .) $held) }}
+{{- end }}
 
 {{/* The synchronizers of the run, and those of a release that has any, as JSON. */}}
 {{- define "diloco.allSynchronizers" }}
@@ -114,8 +145,11 @@ values name them. If nothing has recorded the mode, the stores decide it.
 {{- with .Values.learner }}{{ if and .minPods (lt (int .minPods) (int .pods)) }}true{{ end }}{{ end }}
 {{- end }}
 
-{{/* A digest of everything that cannot change while the fleet runs. */}}
+{{/*
+A digest of everything that cannot change while the fleet runs. The caretaker can move a plaintext
+fleet to its own authority, so these two modes count as one.
+*/}}
 {{- define "diloco.digest" }}
 {{- $settings := merge (include "diloco.settings" . | fromJson) (dict "DILOCO_DATA_MODE" "leases") }}
-{{- list (toJson $settings) (empty .Values.command) .Values.tls.mode .Values.synchronizer.shards .Values.redis.sentinel .Values.redis.external.url | toJson | sha256sum | trunc 16 }}
+{{- list (toJson $settings) (empty .Values.command) (replace "auto" "none" .Values.tls.mode) .Values.synchronizer.shards .Values.redis.sentinel .Values.redis.external.url | toJson | sha256sum | trunc 16 }}
 {{- end }}

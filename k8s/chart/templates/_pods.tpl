@@ -74,6 +74,10 @@ nodeSelector: {{ toJson . }}
 {{- if $own.gpus }}
 {{- $tolerations = append $tolerations (dict "key" "nvidia.com/gpu" "operator" "Exists" "effect" "NoSchedule") }}
 {{- end }}
+{{- if and (include "diloco.hasCaretaker" $root) (has $component (list "learner" "checkpoints" "caretaker")) }}
+{{- /* By default, a pod stays on a lost node for 300 s. The caretaker completes the eviction. */}}
+{{- $tolerations = append $tolerations (dict "key" "node.kubernetes.io/unreachable" "operator" "Exists" "effect" "NoExecute" "tolerationSeconds" 20) }}
+{{- end }}
 {{- with $tolerations }}
 tolerations: {{ toJson . }}
 {{- end }}
@@ -91,6 +95,9 @@ Arguments: the root context, the workload's values, and our container as YAML.
 {{- if include "diloco.hostAliases" (index . 0) | fromJsonArray }}
 {{- /* gRPC's own resolver would also wait for DNS, which does not know these names. */}}
 {{- $_ := set $container "env" (append ($container.env | default list) (dict "name" "GRPC_DNS_RESOLVER" "value" "native")) }}
+{{- end }}
+{{- with include "diloco.proxyVariables" (list (index . 0) $own $container.name) | fromYamlArray }}
+{{- $_ := set $container "env" (concat ($container.env | default list) .) }}
 {{- end }}
 {{- $theirs := dict }}
 {{- range $own.env }}{{ $_ := set $theirs .name . }}{{ end }}
@@ -183,30 +190,6 @@ volumeMounts:
   - {name: tmp, mountPath: /tmp}
 {{- end }}
 
-{{/* Variables for TLS or plaintext. Arguments: the root context, and the certificate's folder. */}}
-{{- define "diloco.tlsVariables" }}
-{{- if include "diloco.hasTls" (index . 0) -}}
-- {name: DILOCO_TLS_CERT, value: "{{ index . 1 }}/tls.crt"}
-- {name: DILOCO_TLS_KEY, value: "{{ index . 1 }}/tls.key"}
-- {name: DILOCO_TLS_CA, value: "{{ index . 1 }}/ca.crt"}
-{{- else -}}
-- {name: DILOCO_INSECURE, value: "true"}
-{{- end }}
-{{- end }}
-
-{{/* A Secret's certificate in a folder of a projected volume. Arguments: Secret, folder, optional. */}}
-{{- define "diloco.projectedCertificate" -}}
-- secret:
-    name: {{ index . 0 }}
-    {{- if index . 2 }}
-    optional: true
-    {{- end }}
-    items:
-      - {key: tls.crt, path: {{ index . 1 }}/tls.crt}
-      - {key: tls.key, path: {{ index . 1 }}/tls.key}
-      - {key: ca.crt, path: {{ index . 1 }}/ca.crt}
-{{- end }}
-
 {{/* An affinity term for the nodes of a component's pods. */}}
 {{- define "diloco.nodesOf" -}}
 topologyKey: kubernetes.io/hostname
@@ -251,7 +234,13 @@ dictionary of root, name, component, size, value (the name of the value that gav
 {{- else if and $growth (not (and (eq .status.phase "Bound") (include "diloco.canExpand" .spec.storageClassName))) }}
 {{- fail (printf "%s is %s, but claim %s can grow only if it is bound and its storage class allows expansion; keep %s" $.value $.size $.name $size) }}
 {{- end }}
-{{- end -}}
+{{- end }}
+{{- include "diloco.plainClaim" . }}
+{{- end }}
+
+{{/* The same claim without the checks. */}}
+{{- define "diloco.plainClaim" }}
+{{- $class := .root.Values.storageClass -}}
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:
@@ -281,8 +270,8 @@ volumeClaimTemplates:
 A Job's rules for exit codes. Arguments: the action after a permanent failure, and its codes.
 The Job needs backoffLimitPerIndex, which keeps its back-off on the pods, where the caretaker clears it.
 
-A replacement starts only after the old pod is gone, so two pods never share a learner id. The first
-matching rule applies:
+A replacement starts only after the old pod has ended, or the caretaker has removed it from a lost
+node. The first matching rule applies:
   1. A pod that was evicted, drained or preempted, or whose node was lost, has not failed.
   2. A restart would fail again after 64 (bad settings) or 65 (wrong model, corpus or run, or fenced).
      A custom training loop exits with 80 when an operator drains it.

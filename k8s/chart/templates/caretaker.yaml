@@ -11,6 +11,17 @@ env:
   {{- $release := dict "settings" (include "diloco.settings" . | fromJson) "script" (include "diloco.script" .) }}
   - {name: RELEASE, value: {{ toJson $release | toJson }}}
   {{- end }}
+  {{- if include "diloco.issues" . }}
+  - {name: CERTIFICATES, value: {{ include "diloco.issuedSecrets" . | toJson }}}
+  {{- end }}
+  {{- if include "diloco.hasCheckpointClaims" . }}
+  {{- /* With these marks, Helm takes a claim that the caretaker has replaced for its own. */}}
+  {{- $claim := include "diloco.plainClaim" (dict "root" . "name" "replaced" "component" "learner" "size" .Values.checkpoints.storage) | fromYaml }}
+  {{- $_ := set $claim.metadata.labels "app.kubernetes.io/managed-by" "Helm" }}
+  {{- $_ := set $claim.metadata.annotations "meta.helm.sh/release-name" .Release.Name }}
+  {{- $_ := set $claim.metadata.annotations "meta.helm.sh/release-namespace" .Release.Namespace }}
+  - {name: CLAIM, value: {{ toJson $claim | toJson }}}
+  {{- end }}
 resources:
   requests: {cpu: 10m, memory: 128Mi, ephemeral-storage: 16Mi}
   limits: {cpu: 500m, memory: 128Mi, ephemeral-storage: 64Mi}
@@ -58,9 +69,20 @@ kind: Role
 metadata:
   {{- include "diloco.metadata" (list . "caretaker" "caretaker") | nindent 2 }}
 rules:
+  {{- /* A Job draws the names of its pods, so this rule cannot list them. */}}
   - {apiGroups: [""], resources: [pods], verbs: [list, watch, patch, delete]}
-  {{- if include "diloco.hasOwnSecret" . }}
-  - {apiGroups: [""], resources: [secrets], resourceNames: [synchronizer], verbs: [get, patch]}
+  {{- $secrets := include "diloco.issuedSecrets" . | fromJson | keys | sortAlpha }}
+  {{- with concat (list (and (include "diloco.hasOwnSecret" .) "synchronizer") (and (include "diloco.issues" .) "authority")) $secrets | compact }}
+  - {apiGroups: [""], resources: [secrets], resourceNames: {{ toJson . }}, verbs: [get, patch]}
+  {{- end }}
+  {{- if include "diloco.hasCheckpointClaims" . }}
+  {{- $claims := list }}
+  {{- range get (include "diloco.datacenters" . | fromJson) .Values.datacenter | int | until }}
+  {{- $claims = append $claims (print "checkpoints-learner-" .) }}
+  {{- end }}
+  {{- /* The names limit `create` too, because the caretaker creates by a server-side apply. */}}
+  - {apiGroups: [""], resources: [persistentvolumeclaims], resourceNames: {{ toJson $claims }}, verbs: [get, create, patch, delete]}
+  - {apiGroups: [""], resources: [events], verbs: [list]}
   {{- end }}
   {{- if include "diloco.hasHub" . }}
   - apiGroups: [""]

@@ -9,11 +9,16 @@ spec:
   secretName: {{ .secret | default (print .name "-tls") }}
   duration: 720h
   renewBefore: 240h
-  {{- with .hosts }}
-  dnsNames: {{ toJson . }}
-  {{- if has "localhost" . }}
-  ipAddresses: [127.0.0.1]
+  {{- $names := list }}
+  {{- $addresses := list }}
+  {{- range .hosts }}
+  {{- if include "diloco.isIpAddress" . }}{{ $addresses = append $addresses . }}{{ else }}{{ $names = append $names . }}{{ end }}
   {{- end }}
+  {{- with $names }}
+  dnsNames: {{ toJson . }}
+  {{- end }}
+  {{- with $addresses }}
+  ipAddresses: {{ toJson . }}
   {{- end }}
   {{- with .identity }}
   uris: ["spiffe://diloco/{{ . }}"]
@@ -52,23 +57,9 @@ metadata:
   {{- include "diloco.metadata" (list . "diloco" "") | nindent 2 }}
 spec:
   ca: {secretName: diloco-ca}
-{{- range $name := include "diloco.allSynchronizers" . | fromJsonArray }}
-{{- include "diloco.certificate" (dict "root" $ "name" $name "identity" (print "synchronizer/" $name) "hosts" (list $name "localhost")) }}
-{{- if include "diloco.hasShards" $ }}
-{{- $shard := print $name "-shard" }}
-{{- $hosts := list }}
-{{- $pods := include "diloco.shardsOf" (list $ $name) | fromJsonArray }}
-{{- range $pods }}{{ $hosts = append $hosts (printf "%s.%s" . $shard) }}{{ end }}
-{{- if include "diloco.isRouted" $ }}{{ $hosts = concat $hosts $pods }}{{ end }}
-{{- include "diloco.certificate" (dict "root" $ "name" $shard "identity" (print "synchronizer/" $shard) "hosts" $hosts) }}
+{{- range $name, $certificate := include "diloco.certificates" . | fromJson }}
+{{- include "diloco.certificate" (dict "root" $ "name" $name "identity" .identity "hosts" .hosts) }}
 {{- end }}
-{{- end }}
-{{- if include "diloco.hasRedis" . }}
-{{- $hosts := ternary (list "redis-0" "redis-1" "redis-2" "localhost") (list "redis" "localhost") .Values.redis.sentinel }}
-{{- include "diloco.certificate" (dict "root" . "name" "redis" "hosts" $hosts) }}
-{{- end }}
-{{- include "diloco.certificate" (dict "root" . "name" "evaluator" "identity" "viewer/evaluator") }}
-{{- include "diloco.certificate" (dict "root" . "name" "operator" "identity" "operator/operator") }}
 {{- range $datacenter, $count := include "diloco.datacenters" . | fromJson }}
 {{- range until (int $count) }}
 {{- $id := printf "%s-%d" $datacenter . }}
@@ -76,9 +67,39 @@ spec:
 {{- $secret := printf "%slearner-tls-%d" (ternary (print $datacenter "-") "" (eq $.Values.role "hub")) . }}
 {{- include "diloco.certificate" (dict "root" $ "name" (print "learner-" $id) "secret" $secret "identity" (print "learner/" $id)) }}
 {{- end }}
-{{- if $.Values.relay.enabled }}
-{{- $hosts := include "diloco.relayHosts" (list $ $datacenter) | fromJsonArray }}
-{{- include "diloco.certificate" (dict "root" $ "name" (print "relay-" $datacenter) "identity" (print "relay/" $datacenter) "hosts" $hosts) }}
 {{- end }}
 {{- end }}
+
+{{- if include "diloco.issues" . }}
+---
+# The run's own certificate authority, whose key can impersonate any process. It outlives the release,
+# so that the datacenters' codes stay valid. The caretaker fills this Secret and the following ones,
+# which is why no rendering changes them.
+apiVersion: v1
+kind: Secret
+metadata:
+  {{- include "diloco.metadata" (list . "authority" "") | nindent 2 }}
+  annotations: {helm.sh/resource-policy: keep}
+{{- range include "diloco.issuedSecrets" . | fromJson | keys | sortAlpha }}
+---
+apiVersion: v1
+kind: Secret
+metadata:
+  {{- include "diloco.metadata" (list $ . "") | nindent 2 }}
+{{- end }}
+{{- end }}
+
+{{- with .Values.hub.code }}
+---
+# It stays when a later upgrade omits the codes.
+apiVersion: v1
+kind: Secret
+metadata:
+  {{- include "diloco.metadata" (list $ "join" "") | nindent 2 }}
+  annotations: {helm.sh/resource-policy: keep}
+data:
+  code: {{ b64enc . }}
+  {{- with $.Values.hub.relayCode }}
+  relay-code: {{ b64enc . }}
+  {{- end }}
 {{- end }}

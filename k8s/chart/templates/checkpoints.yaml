@@ -9,7 +9,7 @@ image: {{ $v.image | quote }}
 command: [diloco-learner, serve-checkpoints]
 args:
   - /var/lib/diloco/checkpoints
-  - {{ ternary "--key=/etc/diloco/tls/tls.key" "--insecure" (not (empty (include "diloco.hasTls" .root))) }}
+  - {{ ternary (print "--key=" (include "diloco.checkpointsKey" .root)) "--insecure" (not (empty (include "diloco.hasTls" .root))) }}
 ports:
   - {name: checkpoints, containerPort: 8090}
 {{- range list "startupProbe" "readinessProbe" "livenessProbe" }}
@@ -63,21 +63,19 @@ spec:
           persistentVolumeClaim: {claimName: checkpoints-learner-{{ .index }}}
         - name: tmp
           emptyDir: {sizeLimit: 16Mi}
-        {{- if include "diloco.hasTls" .root }}
-        {{- $isShared := eq $v.tls.mode "secrets" }}
-        - name: tls
-          secret:
-            secretName: {{ ternary (print $v.datacenter "-learners-tls") (print "learner-tls-" .index) $isShared }}
-            defaultMode: 288 # 0440
-            items:
-              - {key: {{ ternary (print $v.datacenter "-" .index) "tls" $isShared }}.key, path: tls.key}
-        {{- end }}
+        {{- include "diloco.learnerVolume" . | nindent 8 }}
 {{- end }}
 
-{{- if include "diloco.hasCheckpointServers" . }}
+{{- if include "diloco.anyLearner" (list . "diloco.hasCheckpointServers") }}
+{{- $held := dict }}
+{{- include "diloco.hold" (list . $held) }}
 {{- range $index := get (include "diloco.datacenters" . | fromJson) .Values.datacenter | int | until }}
+{{- $root := ternary $ $held (eq $index 0) }}
+{{- if include "diloco.hasCheckpointServers" $root }}
+{{- if include "diloco.runsLearners" $ }}
 ---
-{{ include "diloco.customized" (list $ dict (include "diloco.checkpointsDeployment" (dict "root" $ "index" $index))) }}
+{{ include "diloco.customized" (list $root dict (include "diloco.checkpointsDeployment" (dict "root" $root "index" $index))) }}
+{{- end }}
 ---
 apiVersion: v1
 kind: Service
@@ -91,6 +89,7 @@ spec:
     decoupled-diloco/learner-index: "{{ $index }}"
   ports:
     - {name: checkpoints, port: 8090, targetPort: checkpoints}
+{{- end }}
 {{- end }}
 ---
 {{ include "diloco.serviceAccount" (list . "checkpoints" dict) }}

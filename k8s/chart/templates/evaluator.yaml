@@ -13,7 +13,7 @@ name: evaluator
 image: {{ .Values.image | quote }}
 command: [diloco-learner, evaluate]
 env:
-  - {name: DILOCO_ADDRESS, value: {{ include "diloco.addresses" . | quote }}}
+  - {name: DILOCO_ADDRESS, value: {{ include "diloco.addresses" (list . .Values.evaluator) | quote }}}
   - {name: DILOCO_RUN_DIR, value: /var/lib/diloco/run}
   - {name: DILOCO_EVERY, value: "50"}
   - {name: OMP_NUM_THREADS, value: "1"}
@@ -84,8 +84,7 @@ template:
         emptyDir: {medium: Memory, sizeLimit: {{ .Values.learner.sharedMemory | quote }}}
       {{- end }}
       {{- if include "diloco.hasTls" . }}
-      - name: tls
-        secret: {secretName: evaluator-tls, defaultMode: 288} # 0440
+      {{- include "diloco.certificateVolume" (list "evaluator-tls") | nindent 6 }}
       {{- end }}
       {{- range $own.volumes }}
       - {{ toJson . }}
@@ -93,7 +92,10 @@ template:
 {{- end }}
 
 {{- if include "diloco.hasEvaluator" . }}
-{{- $spec := include "diloco.evaluatorJob" . }}
+{{- if include "diloco.runsLearners" . }}
+{{- $held := dict }}
+{{- include "diloco.hold" (list . $held) }}
+{{- $spec := include "diloco.evaluatorJob" $held }}
 {{- $digest := print $spec (include "diloco.digest" .) | sha256sum | trunc 8 }}
 # Its name follows from its content, as for the learners.
 apiVersion: batch/v1
@@ -102,6 +104,7 @@ metadata:
   {{- include "diloco.metadata" (list . (print "evaluator-" $digest) "evaluator") | nindent 2 }}
 spec:
   {{- $spec | nindent 2 }}
+{{- end }}
 ---
 # The model is written to model/ in this claim, which outlives the release.
 {{- $claims := include "diloco.live" (list . "v1" "PersistentVolumeClaim") | fromJson }}

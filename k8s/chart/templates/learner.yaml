@@ -25,33 +25,6 @@ The templates below take a dictionary:
   job       the Job's name
 */}}
 
-{{- /* Waits for the certificate, because a learner would fail permanently without it. */}}
-{{- define "diloco.certificateContainer" }}
-{{- $v := .root.Values -}}
-name: certificate
-image: {{ $v.image | quote }}
-command: [sh, -c]
-args:
-  - |
-    {{- if eq $v.tls.mode "secrets" }}
-    until [ -s "/etc/diloco/tls/{{ $v.datacenter }}-$LEARNER_INDEX.crt" ]; do
-      echo "Secret {{ $v.datacenter }}-learners-tls has no certificate for {{ $v.datacenter }}-$LEARNER_INDEX yet"
-    {{- else }}
-    until [ -s "/etc/diloco/tls/$LEARNER_INDEX/tls.crt" ]; do
-      echo "Secret learner-tls-$LEARNER_INDEX is not there yet, or its files are not"
-    {{- end }}
-      sleep 10
-    done
-env:
-  - {name: LEARNER_INDEX, value: "{{ .index }}"}
-resources:
-  requests: {cpu: 10m, memory: 32Mi, ephemeral-storage: 16Mi}
-  limits: {cpu: 100m, memory: 32Mi, ephemeral-storage: 16Mi}
-volumeMounts:
-  - {name: tls, mountPath: /etc/diloco/tls, readOnly: true}
-  - {name: tmp, mountPath: /tmp}
-{{- end }}
-
 {{- define "diloco.learnerContainer" }}
 {{- $v := .root.Values }}
 {{- $own := $v.learner }}
@@ -64,7 +37,7 @@ command: [diloco-learner, train]
 env:
   - {name: LEARNER_INDEX, value: "{{ .index }}"}
   - {name: DILOCO_LEARNER_ID, value: "{{ $v.datacenter }}-$(LEARNER_INDEX)"}
-  - {name: DILOCO_ADDRESS, value: {{ include "diloco.addresses" .root | quote }}}
+  - {name: DILOCO_ADDRESS, value: {{ include "diloco.addresses" (list .root $own) | quote }}}
   {{- if include "diloco.hasRelay" .root }}
   - {name: DILOCO_SITE, value: {{ quote $v.datacenter }}}
   {{- end }}
@@ -81,12 +54,9 @@ env:
   {{- if $own.gpus }}
   - {name: DILOCO_DEVICE, value: cuda}
   {{- end }}
-  {{- if eq $v.tls.mode "secrets" }}
-  - {name: DILOCO_TLS_CERT, value: /etc/diloco/tls/$(DILOCO_LEARNER_ID).crt}
-  - {name: DILOCO_TLS_KEY, value: /etc/diloco/tls/$(DILOCO_LEARNER_ID).key}
-  - {name: DILOCO_TLS_CA, value: /etc/diloco/tls/ca.crt}
-  {{- else }}
-  {{- include "diloco.tlsVariables" (list .root "/etc/diloco/tls/$(LEARNER_INDEX)") | nindent 2 }}
+  {{- include "diloco.siteVariables" .root | nindent 2 }}
+  {{- if and (include "diloco.joins" .root) (include "diloco.hasCheckpointServers" .root) }}
+  - {name: CHECKPOINTS_KEY_FILE, value: {{ include "diloco.checkpointsKey" .root }}}
   {{- end }}
   {{- if include "diloco.hasTls" .root }}
   - {name: DILOCO_HTTP_INSECURE, value: "true"}
@@ -220,16 +190,13 @@ template:
             {{- include "diloco.selector" "learner" | nindent 12 }}
       {{- end }}
     {{- end }}
-    {{- if or (include "diloco.hasTls" $root) (include "diloco.pinsHosts" $root) $own.hostNetwork (not $v.command) }}
+    {{- if or (include "diloco.pinsHosts" $root) $own.hostNetwork (not $v.command) }}
     initContainers:
       {{- if include "diloco.pinsHosts" $root }}
       {{- include "diloco.container" (list $root (pick $own "securityContext") (include "diloco.hosts" (list $v.image "synchronizer-0" "synchronizer-1"))) | nindent 6 }}
       {{- end }}
       {{- if $own.hostNetwork }}
       {{- include "diloco.container" (list $root (pick $own "securityContext") (include "diloco.nodeName" $v.image)) | nindent 6 }}
-      {{- end }}
-      {{- if include "diloco.hasTls" $root }}
-      {{- include "diloco.container" (list $root (pick $own "securityContext") (include "diloco.certificateContainer" .)) | nindent 6 }}
       {{- end }}
       {{- if not $v.command }}
       {{- include "diloco.container" (list $root $own (include "diloco.prepare" (list $v.image (include "diloco.cpuLearnerResources" $root)))) | nindent 6 }}
@@ -246,16 +213,7 @@ template:
       - name: shm
         emptyDir: {medium: Memory, sizeLimit: {{ $own.sharedMemory | quote }}}
       {{- end }}
-      {{- if eq $v.tls.mode "secrets" }}
-      - name: tls
-        secret: {secretName: {{ $v.datacenter }}-learners-tls, defaultMode: 288}
-      {{- else if eq $v.tls.mode "cert-manager" }}
-      - name: tls
-        projected:
-          defaultMode: 288 # 0440
-          sources:
-            {{- include "diloco.projectedCertificate" (list (print "learner-tls-" .index) .index true) | nindent 12 }}
-      {{- end }}
+      {{- include "diloco.learnerVolume" . | nindent 6 }}
       {{- if and (include "diloco.hasCheckpointClaims" $root) (le (int $own.pods) 1) }}
       - name: diloco-checkpoints
         persistentVolumeClaim: {claimName: checkpoints-learner-{{ .index }}}
@@ -265,18 +223,51 @@ template:
       {{- end }}
 {{- end }}
 
-{{- if include "diloco.hasLearners" . }}
-{{- $own := .Values.learner }}
-{{- $isSpread := gt (int $own.pods) 1 }}
-{{- $fields := include "diloco.learnerJob" (dict "root" . "index" 0 "job" "") }}
-{{- $digest := print $fields $own.queue (include "diloco.digest" .) | sha256sum | trunc 8 }}
-{{- $claims := include "diloco.live" (list . "v1" "PersistentVolumeClaim") | fromJson }}
-{{- range $index := get (include "diloco.datacenters" . | fromJson) .Values.datacenter | int | until }}
-{{- $name := printf "learner-%d-%s" $index $digest }}
-{{- if include "diloco.hasCheckpointClaims" $ }}
----
-{{ include "diloco.keptClaim" (dict "root" $ "name" (print "checkpoints-learner-" $index) "component" "learner" "size" $.Values.checkpoints.storage "value" "checkpoints.storage" "live" $claims) }}
+{{- /*
+The name of a learner's Job. It stays while the content does, except that a Job that has ended is
+replaced, which brings back a drained or failed learner. It takes a dictionary of index, digest (of the
+content), jobs (the cluster's by name) and isOver (whether the run is finished).
+*/}}
+{{- define "diloco.learnerJobName" }}
+{{- $prefix := printf "learner-%d-" .index }}
+{{- $running := "" }}
+{{- $next := .digest }}
+{{- range $name, $job := .jobs }}
+{{- if and (hasPrefix $prefix $name) (eq (dig "annotations" "decoupled-diloco/digest" "" .metadata) $.digest) (not .metadata.deletionTimestamp) }}
+{{- if and (include "diloco.hasEnded" .) (not $.isOver) }}{{ $next = sha256sum $name | trunc 8 }}{{ else }}{{ $running = $name }}{{ end }}
 {{- end }}
+{{- end }}
+{{- $running | default (print $prefix $next) }}
+{{- end }}
+
+{{- /* Not empty if a Job of the cluster has completed or failed. */}}
+{{- define "diloco.hasEnded" }}
+{{- range (.status).conditions }}{{ if and (has .type (list "Complete" "Failed")) (eq .status "True") }}true{{ end }}{{ end }}
+{{- end }}
+
+{{- define "diloco.learnerDigest" }}
+{{- $fields := include "diloco.learnerJob" (dict "root" . "index" 0 "job" "") }}
+{{- print $fields .Values.learner.queue (include "diloco.digest" .) | sha256sum | trunc 8 }}
+{{- end }}
+
+{{- if include "diloco.hasLearners" . }}
+{{- $held := dict }}
+{{- include "diloco.hold" (list . $held) }}
+{{- $digests := list (include "diloco.learnerDigest" .) (include "diloco.learnerDigest" $held) }}
+{{- $claims := include "diloco.live" (list . "v1" "PersistentVolumeClaim") | fromJson }}
+{{- $jobs := include "diloco.live" (list . "batch/v1" "Job") | fromJson }}
+{{- $isOver := (include "diloco.storedRun" . | default "{}" | fromJson).finished }}
+{{- range $index := get (include "diloco.datacenters" . | fromJson) .Values.datacenter | int | until }}
+{{- $root := ternary $ $held (eq $index 0) }}
+{{- $digest := index $digests (min $index 1) }}
+{{- $own := $root.Values.learner }}
+{{- if include "diloco.hasCheckpointClaims" $root }}
+---
+{{- /* A claim cannot shrink again, so it keeps its size during a trial. */}}
+{{ include "diloco.keptClaim" (dict "root" $ "name" (print "checkpoints-learner-" $index) "component" "learner" "size" $held.Values.checkpoints.storage "value" "checkpoints.storage" "live" $claims) }}
+{{- end }}
+{{- if include "diloco.runsLearners" $ }}
+{{- $name := include "diloco.learnerJobName" (dict "index" $index "digest" $digest "jobs" $jobs "isOver" $isOver) }}
 ---
 # Each learner is a Job, because Kueue admits and evicts whole Jobs. A Job is immutable, so its name
 # follows from its content. An upgrade creates the new Job and deletes the old one.
@@ -284,18 +275,21 @@ apiVersion: batch/v1
 kind: Job
 metadata:
   {{- include "diloco.metadata" (list $ $name "learner") | nindent 2 }}
+    decoupled-diloco/learner-index: "{{ $index }}"
     {{- with $own.queue }}
     # Kueue's webhook suspends the Job. `suspend: true` here would stop it again at every upgrade.
     kueue.x-k8s.io/queue-name: {{ quote . }}
     {{- end }}
+  annotations: {decoupled-diloco/digest: {{ quote $digest }}}
 spec:
   completions: {{ $own.pods | default 1 | int }}
   parallelism: {{ $own.pods | default 1 | int }}
-  {{- include "diloco.learnerJob" (dict "root" $ "index" $index "job" $name) | nindent 2 }}
+  {{- include "diloco.learnerJob" (dict "root" $root "index" $index "job" $name) | nindent 2 }}
+{{- end }}
 {{- end }}
 ---
-{{ include "diloco.serviceAccount" (list . "learner" $own) }}
-{{- if $isSpread }}
+{{ include "diloco.serviceAccount" (list . "learner" .Values.learner) }}
+{{- if include "diloco.anyLearner" (list . "diloco.hasSeveralPods") }}
 ---
 # Gives the pods DNS names for torchrun's rendezvous, which precedes their readiness.
 apiVersion: v1

@@ -105,7 +105,7 @@ spec:
     {{- include "diloco.rule" (list "from" $learners 50071) | nindent 4 }}
 {{- end }}
 
-{{- if and (include "diloco.hasLearners" .) (gt (int $v.learner.pods) 1) }}
+{{- if and (include "diloco.hasLearners" .) (include "diloco.anyLearner" (list . "diloco.hasSeveralPods")) }}
 {{- include "diloco.policy" (list . "islands" $learners "Ingress" "Egress") }}
   # gloo and NCCL listen on random ports.
   {{- range $direction, $peer := dict "ingress" "from" "egress" "to" }}
@@ -114,7 +114,7 @@ spec:
   {{- end }}
 {{- end }}
 
-{{- if include "diloco.hasCheckpointServers" . }}
+{{- if include "diloco.anyLearner" (list . "diloco.hasCheckpointServers") }}
 {{- $servers := include "diloco.components" (list "checkpoints") }}
 {{- include "diloco.policy" (list . "learner-to-checkpoints" $learners "Egress") }}
   egress:
@@ -140,6 +140,12 @@ spec:
 {{- include "diloco.policy" (list . "learner-to-hub" (include "diloco.components" (list "learner" $relay)) "Egress") }}
   egress:
     {{- include "diloco.remoteRule" (list "to" $v.hub.networks) | nindent 4 }}
+    {{- range list (include "diloco.proxyPort" $v.learner) (and $relay (include "diloco.proxyPort" $v.relay)) | compact | uniq }}
+    # An HTTP proxy, outside the cluster or in it.
+    - to: [{ipBlock: {cidr: 0.0.0.0/0}}, {namespaceSelector: {}}]
+      ports:
+        - {protocol: TCP, port: {{ . }}}
+    {{- end }}
 {{- end }}
 
 {{- if include "diloco.hasSynchronizers" . }}
@@ -223,7 +229,7 @@ spec:
 
 {{- if or $v.networkPolicy.allowHttps $v.networkPolicy.egress }}
 {{- $writer := and (include "diloco.hasShards" .) (include "diloco.snapshots" .) "shard" }}
-{{- include "diloco.policy" (list . "egress" (include "diloco.components" (list "learner" "evaluator" "synchronizer" $writer)) "Egress") }}
+{{- include "diloco.policy" (list . "egress" (include "diloco.components" (list "learner" "evaluator" "synchronizer" $writer (and $relay (include "diloco.proxy" $v.relay) "relay"))) "Egress") }}
   egress:
     {{- if $v.networkPolicy.allowHttps }}
     - to:

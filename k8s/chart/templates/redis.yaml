@@ -43,15 +43,16 @@ spec:
         - name: tmp
           emptyDir: {sizeLimit: 32Mi}
         {{- if include "diloco.hasTls" . }}
-        - name: tls
-          secret: {secretName: redis-tls, defaultMode: 288} # 0440
+        {{- include "diloco.certificateVolume" (list "redis-tls") | nindent 8 }}
         {{- end }}
   {{- include "diloco.claimTemplates" (list . "data" "1Gi") | nindent 2 }}
 {{- end }}
 
 {{- if include "diloco.hasRedis" . }}
 {{- $own := .Values.redis }}
+{{- if include "diloco.runsServers" . }}
 {{ include "diloco.customized" (list . $own (include "diloco.redisSet" .)) }}
+{{- end }}
 ---
 apiVersion: v1
 kind: Service

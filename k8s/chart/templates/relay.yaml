@@ -4,7 +4,7 @@ image: {{ include "diloco.synchronizerImage" . | quote }}
 command: [diloco, relay]
 args:
   - --site={{ .Values.datacenter }}
-  - --synchronizer={{ include "diloco.addresses" . }}
+  - --synchronizer={{ include "diloco.addresses" (list . .Values.relay) }}
   - --address=0.0.0.0:50071
   - --advertise=$(POD_NAME):50071
 env:
@@ -13,7 +13,7 @@ env:
       fieldRef: {fieldPath: metadata.name}
   - {name: DILOCO_HEALTH_ADDRESS, value: "0.0.0.0:50052"}
   - {name: OMP_NUM_THREADS, value: "1"}
-  {{- include "diloco.tlsVariables" (list . "/etc/diloco/tls") | nindent 2 }}
+  {{- include "diloco.siteVariables" . | nindent 2 }}
   {{- if include "diloco.hasTls" . }}
   - {name: DILOCO_DENIED_FILE, value: /etc/diloco/denied/names}
   {{- end }}
@@ -88,8 +88,11 @@ spec:
         {{- if include "diloco.hasTls" . }}
         - name: denied
           configMap: {name: denied}
-        - name: tls
-          secret: {secretName: {{ $name }}-tls, defaultMode: 288} # 0440
+        {{- if include "diloco.joins" . }}
+        {{- include "diloco.codeVolume" "relay-code" | nindent 8 }}
+        {{- else }}
+        {{- include "diloco.certificateVolume" (list (print $name "-tls")) | nindent 8 }}
+        {{- end }}
         {{- end }}
         {{- range $own.volumes }}
         - {{ toJson . }}
@@ -98,7 +101,9 @@ spec:
 
 {{- if include "diloco.hasRelay" . }}
 {{- $name := print "relay-" .Values.datacenter }}
+{{- if include "diloco.runsServers" . }}
 {{ include "diloco.relaySet" . }}
+{{- end }}
 {{- range $service := prepend (include "diloco.relayHosts" (list . .Values.datacenter) | fromJsonArray) $name }}
 ---
 apiVersion: v1

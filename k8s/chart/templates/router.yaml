@@ -128,8 +128,10 @@ metadata:
 data:
   haproxy.cfg: |
     {{- include "diloco.routerConfig" . | nindent 4 }}
+{{- if include "diloco.runsServers" . }}
 ---
 {{ include "diloco.customized" (list . $own (include "diloco.routerDeployment" .)) }}
+{{- end }}
 ---
 apiVersion: v1
 kind: Service

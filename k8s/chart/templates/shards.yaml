@@ -99,8 +99,7 @@ spec:
         {{- if include "diloco.hasTls" $root }}
         - name: denied
           configMap: {name: denied}
-        - name: tls
-          secret: {secretName: {{ $name }}-tls, defaultMode: 288} # 0440
+        {{- include "diloco.certificateVolume" (list (print $name "-tls")) | nindent 8 }}
         {{- end }}
         {{- range $own.volumes }}
         - {{ toJson . }}
@@ -154,8 +153,10 @@ spec:
     decoupled-diloco/shard-of: {{ $of }}
   ports:
     - {name: grpc, port: 50051, targetPort: grpc}
+{{- if include "diloco.runsServers" $ }}
 ---
 {{ include "diloco.customized" (list $ $own (include "diloco.shardSet" (list $ $own $of))) }}
+{{- end }}
 {{- end }}
 ---
 {{ include "diloco.serviceAccount" (list . "shard" $own) }}

@@ -1,4 +1,8 @@
-{{- define "diloco.synchronizerImage" }}{{ .Values.synchronizer.image | default .Values.image }}{{ end }}
+{{- define "diloco.synchronizerImage" }}
+{{- $held := dict }}
+{{- include "diloco.hold" (list . $held) }}
+{{- .Values.synchronizer.image | default $held.Values.image }}
+{{- end }}
 
 {{- /*
 Enough for 45M parameters; docs/scale-out.md has the formulas. The request equals the limit, so that
@@ -43,9 +47,9 @@ limits: {cpu: "2", memory: 1536Mi, ephemeral-storage: 4Gi}
   value: {{ if $tls }}rediss://synchronizer@{{ else }}redis://{{ end }}redis:6379
   {{- end }}
 {{- if $tls }}
-- {name: DILOCO_REDIS_CERT, value: $(DILOCO_TLS_CERT)}
-- {name: DILOCO_REDIS_KEY, value: $(DILOCO_TLS_KEY)}
-- {name: DILOCO_REDIS_CA, value: $(DILOCO_TLS_CA)}
+- {name: DILOCO_REDIS_CERT, value: /etc/diloco/tls/$(POD_NAME)/tls.crt}
+- {name: DILOCO_REDIS_KEY, value: /etc/diloco/tls/$(POD_NAME)/tls.key}
+- {name: DILOCO_REDIS_CA, value: /etc/diloco/tls/$(POD_NAME)/ca.crt}
 {{- end }}
 {{- end }}
 {{- end }}
@@ -73,6 +77,10 @@ env:
   - name: POD_NAME
     valueFrom:
       fieldRef: {fieldPath: metadata.name}
+  {{- /* For the status, which warns while both synchronizers share a node. */}}
+  - name: KUBERNETES_NODE_NAME
+    valueFrom:
+      fieldRef: {fieldPath: spec.nodeName}
   - {name: DILOCO_ADDRESS, value: "0.0.0.0:50051"}
   - {name: DILOCO_HTTP_ADDRESS, value: "0.0.0.0:8080"}
   - {name: DILOCO_STORE, value: /var/lib/diloco/state/store}
@@ -83,7 +91,15 @@ env:
   - {name: DILOCO_SNAPSHOTS, value: {{ quote . }}}
   {{- end }}
   - {name: OMP_NUM_THREADS, value: "1"}
+  {{- if include "diloco.enrols" . }}
+  {{- /* With the authority, it issues certificates to the sites that join, and to itself. */}}
+  - {name: DILOCO_AUTHORITY, value: /etc/diloco/tls/authority}
+  {{- with append (.Values.hub.addresses | default list) .Values.standby.address | compact }}
+  - {name: DILOCO_TLS_HOSTS, value: {{ uniq . | join "," | quote }}}
+  {{- end }}
+  {{- else }}
   {{- include "diloco.tlsVariables" (list . "/etc/diloco/tls/$(POD_NAME)") | nindent 2 }}
+  {{- end }}
   {{- if include "diloco.hasTls" . }}
   - {name: DILOCO_DENIED_FILE, value: /etc/diloco/denied/names}
   - {name: DILOCO_HTTP_INSECURE, value: "true"}
@@ -178,10 +194,16 @@ spec:
       {{- include "diloco.pod" (list . "synchronizer" $own) | nindent 6 }}
       affinity:
         podAntiAffinity:
-          {{- if .Values.redis.sentinel }}
           requiredDuringSchedulingIgnoredDuringExecution:
-            - {{ include "diloco.nodesOf" "synchronizer" | fromYaml | toJson }}
-          {{- end }}
+            {{- $term := include "diloco.nodesOf" "synchronizer" | fromYaml }}
+            {{- if not .Values.redis.sentinel }}
+            {{- /*
+            A cluster may have only one node for both. Once they have run on two, the caretaker labels
+            them, so that a drained one waits for another node instead of joining its peer for good.
+            */}}
+            {{- $_ := set $term.labelSelector.matchLabels "decoupled-diloco/apart" "true" }}
+            {{- end }}
+            - {{ toJson $term }}
           {{- /* A lost node should take only one synchronizer, or Redis. */}}
           preferredDuringSchedulingIgnoredDuringExecution:
             - weight: 100
@@ -234,7 +256,19 @@ spec:
             defaultMode: 288
             sources:
               {{- range include "diloco.ownSynchronizers" . | fromJsonArray }}
-              {{- include "diloco.projectedCertificate" (list (print . "-tls") . false) | nindent 14 }}
+              - secret:
+                  name: {{ . }}-tls
+                  items:
+                    - {key: tls.crt, path: {{ . }}/tls.crt}
+                    - {key: tls.key, path: {{ . }}/tls.key}
+                    - {key: ca.crt, path: {{ . }}/ca.crt}
+              {{- end }}
+              {{- if include "diloco.enrols" . }}
+              - secret:
+                  name: authority
+                  items:
+                    - {key: ca.crt, path: authority/ca.crt}
+                    - {key: ca.key, path: authority/ca.key}
               {{- end }}
         {{- end }}
         {{- if and $external.url $external.passwordSecret }}
@@ -257,7 +291,9 @@ spec:
 
 {{- if include "diloco.hasSynchronizers" . }}
 {{- $own := .Values.synchronizer }}
+{{- if include "diloco.runsServers" . }}
 {{ include "diloco.synchronizerSet" . }}
+{{- end }}
 ---
 apiVersion: v1
 kind: Service

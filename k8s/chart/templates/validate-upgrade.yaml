@@ -6,7 +6,7 @@ An upgrade that cannot succeed must therefore fail here, before anything is appl
 {{- $v := .Values }}
 {{- $kubectl := print "kubectl -n " .Release.Namespace }}
 {{- $fleet := "--selector app.kubernetes.io/part-of=decoupled-diloco" }}
-{{- $stop := printf "Stop it with `%s delete job,statefulset %s --cascade=foreground`, which keeps the stores, and try again" $kubectl $fleet }}
+{{- $stop := printf "Stop it with `diloco down` or `%s delete job,statefulset %s --cascade=foreground`, which keeps the stores, and try again" $kubectl $fleet }}
 
 {{- /* An install that takes over a run from plain manifests must not change a setting by omitting it. */}}
 {{- with (include "diloco.live" (list . "v1" "ConfigMap") | fromJson).run }}
@@ -28,9 +28,11 @@ An upgrade that cannot succeed must therefore fail here, before anything is appl
 {{- if not $v.snapshots.branchFrom }}
 {{- with (include "diloco.storedRun" . | default "{}" | fromJson).settings }}{{ include "diloco.checkFixedSettings" (list $ .) }}{{ end }}
 {{- end }}
-{{- with $sets.synchronizer }}
+{{- with and (include "diloco.runsServers" .) $sets.synchronizer }}
 {{- /* Otherwise the next synchronizer to restart would disagree with the other one. */}}
 {{- $differs := ne (dig "annotations" "decoupled-diloco/settings" "" .metadata) (include "diloco.digest" $) }}
+{{- /* Only the move to TLS works in place, because the caretaker restarts the servers together. */}}
+{{- range .spec.template.spec.volumes }}{{ $differs = or $differs (and (eq .name "tls") (eq $v.tls.mode "none")) }}{{ end }}
 {{- if and $differs (not (include "diloco.isStranded" $)) }}
 {{- $remedy := $stop }}
 {{- with ((include "diloco.live" (list $ "v1" "ConfigMap") | fromJson).run).data }}
@@ -65,12 +67,12 @@ An upgrade that cannot succeed must therefore fail here, before anything is appl
 {{- end }}
 
 {{- /* A quota or a webhook can still fail an upgrade halfway, and Helm forgets the Jobs that it made. */}}
-{{- $digests := dict }}
+{{- $seen := dict }}
 {{- range $name, $job := include "diloco.live" (list . "batch/v1" "Job") | fromJson }}
-{{- if and (regexMatch `^learner-(\d+-)?[0-9a-f]{8}$` $name) (not $job.metadata.deletionTimestamp) }}
-{{- $_ := set $digests (trunc -8 $name) true }}
-{{- end }}
-{{- end }}
-{{- if gt (len $digests) 1 }}
+{{- with and (not $job.metadata.deletionTimestamp) (regexFind `^learner-\d+-` $name) }}
+{{- if hasKey $seen . }}
 {{- fail (printf "a failed upgrade has left several sets of learners with the same ids. Remove them with `%s delete job %s --cascade=foreground`, and try again" $kubectl $fleet) }}
+{{- end }}
+{{- $_ := set $seen . true }}
+{{- end }}
 {{- end }}

@@ -77,8 +77,28 @@
 {{- fail (printf "role %s needs datacenters, the number of learners of each, as in {dc-a: 4, dc-b: 2}" $v.role) }}
 {{- end }}
 {{- if eq $v.tls.mode "none" }}
-{{- fail "connections between clusters need TLS; set tls.mode to cert-manager or secrets" }}
+{{- fail "connections between clusters need TLS; remove tls.mode" }}
 {{- end }}
+{{- /* All releases may share one file, and `helm upgrade --reuse-values` brings along the default. */}}
+{{- $counts := ternary (pick $v.datacenters $v.datacenter) $v.datacenters (eq $v.role "datacenter") | values | toStrings }}
+{{- if and $counts (not (has (toString $v.learners) (append $counts "2"))) }}
+{{- fail (printf "learners is %d, but with role %s, datacenters gives the number of learners; set it there, and remove learners" (int $v.learners) $v.role) }}
+{{- end }}
+{{- end }}
+{{- if and (include "diloco.issues" .) (not (include "diloco.hasCaretaker" .)) }}
+{{- fail "tls.mode auto needs the caretaker, which issues the certificates; enable it, or set tls.mode to secrets or cert-manager" }}
+{{- end }}
+{{- if and (include "diloco.issues" .) (eq $v.role "all") (gt (int $v.learners) 1000) }}
+{{- fail "the certificates of more than 1000 learners do not fit into one Secret; set tls.mode to cert-manager, or use a hub and datacenters" }}
+{{- end }}
+{{- if and $v.tls.denied (eq $v.tls.mode "none") }}
+{{- fail "tls.denied names certificates, which tls.mode none does not use; remove one of them" }}
+{{- end }}
+{{- if and (or $v.hub.code $v.hub.relayCode) (not (include "diloco.joins" .)) }}
+{{- fail "hub.code and hub.relayCode are for a release with role datacenter and tls.mode auto; remove them from this one" }}
+{{- end }}
+{{- if or (and $v.hub.relayCode (not $v.hub.code)) (and $v.hub.code $v.relay.enabled (not $v.hub.relayCode)) }}
+{{- fail "a datacenter with a relay needs hub.code and hub.relayCode together; see \"Several clusters with Helm alone\" in the chart's README.md" }}
 {{- end }}
 {{- if eq $v.role "datacenter" }}
 {{- if not (hasKey $v.datacenters $v.datacenter) }}
@@ -87,9 +107,17 @@
 {{- if ne (len ($v.hub.addresses | default list)) 2 }}
 {{- fail "role datacenter needs hub.addresses, the addresses of the hub's Services synchronizer-0 and synchronizer-1" }}
 {{- end }}
+{{- range $name, $own := pick $v "learner" (and $v.relay.enabled "relay" | toString) }}
+{{- if and (include "diloco.proxy" $own) (not (include "diloco.proxyPort" $own)) $v.networkPolicy.enabled (not $v.networkPolicy.egress) }}
+{{- fail (printf "the network policies would block the proxy in %s.env; give its port in the variable's value, or a rule in networkPolicy.egress" $name) }}
+{{- end }}
+{{- end }}
 {{- if and (include "diloco.hubRoutes" . | fromJson) (not $v.router.address) }}
 {{- fail "with router.enabled, role datacenter needs router.address, the address of the hub's Service router" }}
 {{- end }}
+{{- end }}
+{{- if and $v.standby.address (not $v.standby.datacenter) }}
+{{- fail "standby.address needs standby.datacenter, whose release runs that standby; set it, or remove the address" }}
 {{- end }}
 {{- with include "diloco.standbyDatacenter" . }}
 {{- if not (hasKey $v.datacenters .) }}

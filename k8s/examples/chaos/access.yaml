@@ -27,6 +27,11 @@ rules:
   - apiGroups: [""]
     resources: [pods/exec, pods/portforward]
     verbs: [get, create]
+  # The operator's certificate, with which the experiment reads the status.
+  - apiGroups: [""]
+    resources: [secrets]
+    resourceNames: [operator-tls]
+    verbs: [get]
   - apiGroups: [""]
     resources: [pods/eviction]
     verbs: [create]

@@ -79,7 +79,11 @@ def test_the_admin_of_a_namespace_finds_it_unchanged(start_cluster, tmp_path):
     kubectl.run("create", "rolebinding", "me", "--clusterrole=admin", "--serviceaccount=mine:me")
     token = kubectl.run("create", "token", "me").strip()
     cluster.plane.write_kubeconfig(tmp_path / "mine", {"token": token})
-    listing = ("get", "all,configmaps,secrets,serviceaccounts,pvc,pdb,netpol", "--output=name")
+    listing = (
+        "get",
+        "all,configmaps,secrets,serviceaccounts,roles,pvc,pdb,netpol",
+        "--output=name",
+    )
     before = kubectl.run(*listing)
     claim = {
         "metadata": {"name": "left", "labels": {"decoupled-diloco/test": "mine"}},

@@ -229,9 +229,7 @@ def test_an_island_trains_on_while_a_pod_stays_away_and_ends_without_it(start_cl
     assert lives.running()[0]["metadata"]["name"] == first
     assert fleet.lost_rounds() == set()
 
-    everybody = "--address=localhost:50051,synchronizer-1:50051"
-    drain = ("diloco", "drain", "local-0", "--insecure", everybody)
-    fleet.kubectl.run("exec", "synchronizer-0", "--", *drain)
+    fleet.diloco("drain", "local-0")
     fleet.kubectl.run("wait", "--for=condition=Complete", "job", "--all", "--timeout=120s")
 
 

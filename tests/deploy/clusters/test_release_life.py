@@ -112,10 +112,36 @@ def test_a_rendered_chart_keeps_its_secrets(start_cluster):
         manifests = fleet.helm("template", "run", "k8s/chart", "--values=-", given=values)
         fleet.kubectl.run("apply", "--filename=-", given=manifests)
         wait_training(fleet)
-        return fleet.kubectl.get("secret", "synchronizer")["data"]
+        return {x["metadata"]["name"]: x["data"] for x in fleet.kubectl.get("secrets")["items"]}
 
     assert sync() == sync()
     fleet.wait_ready(synchronizer=2)
     fleet.kill(wait_for(fleet.kubectl.leader, "a leader")[0])
     wait_training(fleet)
     fleet.wait_ready(synchronizer=2)
+
+
+def test_a_default_release_is_closed_and_a_drained_learner_returns_at_an_upgrade(start_cluster):
+    fleet = Fleet(start_cluster("one", nodes=1))
+    fleet.install(networkPolicy={"enabled": False})
+    fleet.wait_merging(2, since=0)
+    [first, _] = sorted(fleet.pods("learner"))
+    stranger = ("env", "-u", "DILOCO_TLS_CERT", "-u", "DILOCO_TLS_KEY", "-u", "DILOCO_TLS_CA")
+    status = ("diloco", "status", "--insecure", "--address=synchronizer-0:50051")
+    assert fleet.kubectl.attempt("exec", first, "--", *stranger, *status).returncode
+    assert json.loads(fleet.diloco("status", "--json"))["status"]["role"] == "leading"
+
+    fleet.diloco("drain", "local-1")
+    second = "--selector=decoupled-diloco/learner-index=1"
+    fleet.kubectl.run("wait", "--for=condition=Complete", "job", second, "--timeout=120s")
+    fleet.upgrade()
+    fleet.wait_merging(2, since=time.time())
+    fleet.wait_ready(learner=2)
+    assert first in fleet.ready("learner")
+
+    for stop, components in (("learners", ["learner"]), ("all", ["synchronizer", "redis"])):
+        fleet.upgrade(stop=stop)
+        wait_for(lambda x=components: not any(map(fleet.pods, x)), f"stop={stop} takes effect")
+    fleet.upgrade(stop="")
+    fleet.wait_merging(2, since=time.time())
+    assert fleet.lost_rounds() == set()

@@ -145,3 +145,49 @@ def test_helm_upgrades_a_release_after_refusing_without_a_change(start_cluster, 
     upgrade(f"image={images.LEARNER}")
     assert tags(fleet, "learner") == {images.TAG}
     assert_no_round_was_lost(fleet, report)
+
+
+@pytest.mark.parametrize("sentinel", [False, True], ids=["one Redis", "Sentinel"])
+def test_a_plaintext_release_moves_to_the_new_defaults_in_place(
+    start_cluster, tmp_path, report, sentinel
+):
+    """Without `--reuse-values`, as under Argo CD. The images are the old ones at first."""
+    fleet = Fleet(start_cluster("some", nodes=3 if sentinel else 1))
+    learner, synchronizer = images.RELEASED
+    values = VALUES | {"command": [], "trainer": {"batch_size": 2, "sequence_length": 64}}
+    values["redis"] = {"sentinel": sentinel}
+
+    def with_images(of_learners: str, of_servers: str) -> dict[str, object]:
+        return values | {
+            "image": of_learners,
+            "synchronizer": VALUES["synchronizer"] | {"image": of_servers},
+        }
+
+    fleet.install(images.extract_release(tmp_path), **with_images(learner, synchronizer))
+    fleet.wait_ready(synchronizer=2, learner=2)
+    claims = uids(fleet, "persistentvolumeclaims")
+    passwords = fleet.kubectl.get("secret", "synchronizer")["data"]
+
+    steps = (
+        (learner, synchronizer),
+        (learner, images.SYNCHRONIZER),
+        (images.LEARNER, images.SYNCHRONIZER),
+    )
+    for step in steps:
+        began = time.time()
+        fleet.helm(
+            "upgrade", "run", "k8s/chart", "--values=-", given=json.dumps(with_images(*step))
+        )
+        wait_for(lambda: not replaced_learners(fleet), "the replaced learners are gone")
+        wait_for_the_synchronizers(fleet)
+        fleet.wait_merging(2, since=time.time())
+        report(f"the upgrade to {step} paused merging for {fleet.longest_pause_s(began):.0f} s")
+        running = [
+            x for name in ("redis", "synchronizer", "learner") for x in fleet.pods(name).values()
+        ]
+        assert all("tls" in [x["name"] for x in pod["spec"]["volumes"]] for pod in running)
+
+    assert json.loads(fleet.diloco("status", "--json"))["status"]["role"] == "leading"
+    assert uids(fleet, "persistentvolumeclaims") == claims
+    assert fleet.kubectl.get("secret", "synchronizer")["data"] == passwords
+    assert_no_round_was_lost(fleet, report)

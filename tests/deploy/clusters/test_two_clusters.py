@@ -58,6 +58,29 @@ def test_chaos_scenarios_pass_across_clusters(start_cluster, tmp_path, report):
     assert done.returncode == 0
 
 
+def test_a_datacenter_joins_with_a_code_and_no_copied_file(start_cluster):
+    hub, datacenter = (Fleet(start_cluster(name, nodes=1)) for name in ("hub", "dc-a"))
+    values = {"datacenters": {"dc-a": 2}}
+    hub.install(role="hub", **values)
+    hub.wait_ready(synchronizer=2)
+    addresses = [hub.balancer(service)["hostname"] for service in SYNCHRONIZERS]
+    there = {"role": "datacenter", "datacenter": "dc-a", **values}
+    code = hub.diloco("invite", "--days=inf").strip()
+    datacenter.install(**there, hub={"addresses": addresses, "code": code})
+    wait_for_rounds(10, hub, datacenter)
+
+    # The Secret outlives values without the code, and a new pod joins through the new leader.
+    again = json.dumps(VALUES | there | {"hub": {"addresses": addresses}})
+    datacenter.helm("upgrade", "run", "k8s/chart", "--values=-", given=again)
+    hub.kill(wait_for(hub.kubectl.leader, "a leader")[0])
+    old = datacenter.ready("learner")
+    for pod in old:
+        datacenter.kill(pod)
+    wait_for(lambda: len(datacenter.ready("learner") - old) == 2, "two new learners have stepped")
+    wait_for_rounds(10, hub, datacenter)
+    assert hub.lost_rounds(datacenter) == set()
+
+
 def leader_status(hub: Fleet) -> Object:
     return wait_for(hub.kubectl.leader, "a leader")[1]
 

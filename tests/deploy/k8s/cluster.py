@@ -124,7 +124,7 @@ class Cluster:
 
     @functools.cached_property
     def resources(self) -> list[Object]:
-        """A small release without an end, labeled as ours. Each rendering draws new secrets."""
+        """A small release without an end, labeled as ours."""
         values = {
             "image": os.environ["IMAGE"],
             "learners": NUM_LEARNERS,

@@ -219,8 +219,14 @@ def test_a_drained_learner_stays_away_and_the_others_go_on(fleet: Cluster) -> No
     fleet.wait_whole()
     fleet.keep()
     # Ask the pod directly: some networks do not route a pod to itself through its Service.
-    drain = ("diloco", "drain", "local-2", "--insecure", "--address=127.0.0.1:50051")
-    fleet.run("exec", leader_of(fleet)[0], "--", *drain)
+    leader = leader_of(fleet)[0]
+    flags = ["--address=127.0.0.1:50051"]
+    files = fleet.get("secret", "operator-tls")["data"]
+    for flag, name in (("cert", "tls.crt"), ("key", "tls.key"), ("ca", "ca.crt")):
+        write = ("sh", "-c", f"umask 077; base64 -d > /tmp/{name}")
+        fleet.run("exec", "--stdin", leader, "--", *write, given=files[name])
+        flags.append(f"--tls-{flag}=/tmp/{name}")
+    fleet.run("exec", leader, "--", "diloco", "drain", "local-2", *flags)
 
     def is_done() -> bool:
         return fleet.get("job", "learner-2")["status"].get("succeeded") == 1

@@ -155,7 +155,7 @@ def test_the_chart_gives_the_learners_the_command(flags, program, ranks):
 def test_the_commented_values_render_for_several_clusters():
     diloco("init", "train.py")
     text, count = re.subn(r"(?m)^# (\w+: \{)", r"\1", Path("values.yaml").read_text())
-    assert count == 5
+    assert count == 4
     for role, num_learners in (("role: hub", 0), ("role: datacenter\ndatacenter: dc-b", 1)):
         found = pods(render_text(text + role))
         assert sum(x.name.startswith("Job/learner") for x in found) == num_learners

@@ -26,7 +26,6 @@ VALUES = {
     "learner": {"resources": _SMALL, "env": [{"name": "DILOCO_PACE", "value": "0.2"}]},
     "synchronizer": {"resources": _SMALL, "image": images.SYNCHRONIZER},
     "evaluator": {"enabled": False},
-    "caretaker": {"enabled": True},
 }
 """The README's script without an end, paced so that two cores carry all nodes."""
 
@@ -55,6 +54,11 @@ class Fleet:
         """Changes some values, and returns Helm's notes."""
         flags = ("--reuse-values", "--values=-")
         return self.helm("upgrade", "run", "k8s/chart", *flags, given=json.dumps(values))
+
+    def diloco(self, *arguments: str) -> str:
+        """Runs an operator's command, which finds the leader and its credential in the cluster."""
+        where = (f"--context={self.kubectl.context}", f"--namespace={self.kubectl.namespace}")
+        return run(*DILOCO, *arguments, *where)
 
     def stop(self) -> None:
         """Stops the fleet as the manual says, which keeps its volumes."""
@@ -130,7 +134,7 @@ class Fleet:
 
 
 def give_certificates(hub: Fleet, datacenter: Fleet, folder: Path, *members: str) -> None:
-    """Follows the steps of docs/helm.md for a cluster without cert-manager."""
+    """Follows the steps of the chart's README for an authority of one's own."""
 
     def certs(*arguments: str) -> str:
         return run(*DILOCO, "certs", *arguments, cwd=folder)

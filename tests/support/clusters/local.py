@@ -25,6 +25,7 @@ class LocalCluster:
     Attributes:
         nodes: by name.
         journals: a folder with hard links to the fleet's journals, which outlive their pods there.
+        pinned: for some claims by name, the only node that can mount their first volume.
         cut_connections: whether a new policy also stops open connections.
     """
 
@@ -33,6 +34,7 @@ class LocalCluster:
         self.nodes = {x.name: x for x in (Node(plane, n + 1) for n in range(num_nodes))}
         self.journals = plane.folder / "journals"
         self.journals.mkdir()
+        self.pinned: dict[str, str] = {}
         self.cut_connections = False
         self._routes: dict[str, str] = {}
 
@@ -96,19 +98,21 @@ class LocalCluster:
                 self._keep_journals(pod)
 
     def _provide_volume(self, claim: Object) -> None:
-        """Makes a volume that any node can mount, like a network disk."""
+        """Makes a volume that any node can mount, like a network disk, unless it is pinned."""
         reference = {key: claim["metadata"][key] for key in ("namespace", "name", "uid")}
         folder = self.plane.folder / "volumes" / reference["uid"] / reference["name"]
         if folder.exists():
             return
         folder.mkdir(parents=True)
-        anywhere = {"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "Exists"}]}
+        node = self.pinned.pop(reference["name"], None)
+        rule = {"operator": "In", "values": [node]} if node else {"operator": "Exists"}
+        where = {"matchExpressions": [{"key": "kubernetes.io/hostname", **rule}]}
         spec = {
             "accessModes": claim["spec"]["accessModes"],
             "capacity": claim["spec"]["resources"]["requests"],
             "claimRef": reference,
             "local": {"path": str(folder)},
-            "nodeAffinity": {"required": {"nodeSelectorTerms": [anywhere]}},
+            "nodeAffinity": {"required": {"nodeSelectorTerms": [where]}},
             "storageClassName": "standard",
         }
         volume = {"metadata": {"name": reference["uid"]}, "spec": spec}

@@ -12,7 +12,15 @@ from pathlib import Path
 
 from k8s.chart.files import caretaker
 from tests.support.deploy import k8s_checks, k8s_workload_checks
-from tests.support.deploy.manifests import K8S, Resource, build, of_kind, parse
+from tests.support.deploy.manifests import (
+    K8S,
+    Resource,
+    build,
+    containers,
+    environment,
+    of_kind,
+    parse,
+)
 from tests.support.programs import require
 
 CHART = K8S / "chart"
@@ -28,7 +36,7 @@ _FAKE_CLUSTER = """
 {{- define "diloco.canExpand" }}{{ if eq . "elastic" }}true{{ end }}{{ end }}
 """
 _KINDS = ("ConfigMap", "Deployment", "Job", "PersistentVolumeClaim", "Pod", "StatefulSet")
-_RECOMMENDED = {"image": IMAGE, "caretaker": {"enabled": True}}
+_CHECKS = (*k8s_checks.CHECKS, *k8s_workload_checks.CHECKS)
 _OF_THE_CARETAKER = {
     "Deployment/caretaker gets a token that it does not need",
     "Deployment/caretaker/caretaker: nobody asks whether it is ready",
@@ -36,9 +44,8 @@ _OF_THE_CARETAKER = {
     "Deployment/caretaker/caretaker has no startupProbe",
     "NetworkPolicy/caretaker lets out to everybody, or everywhere",
     "port 8080 from Deployment/caretaker to StatefulSet/synchronizer is open at one end alone",
-    "Role/caretaker gives more than anybody needs",
 }
-"""It calls the API, and serves nothing. test_chart_caretaker.py pins its rights."""
+"""It calls the API, and serves nothing."""
 
 
 def helm(*arguments: object, given: str) -> subprocess.CompletedProcess[str]:
@@ -80,8 +87,8 @@ def render_text(values: str, chart: Path = CHART, version: str = _OLDEST) -> lis
 
 
 def render(chart: Path = CHART, /, **values: object) -> list[Resource]:
-    """The resources for some values, on top of an image and the recommended caretaker."""
-    return render_text(json.dumps(_RECOMMENDED | values), chart)
+    """The resources for some values, on top of an image."""
+    return render_text(json.dumps({"image": IMAGE} | values), chart)
 
 
 def patched(resources: list[Resource], *components: str) -> list[Resource]:
@@ -113,13 +120,16 @@ def install_notes(**values: object) -> str:
     with tempfile.TemporaryDirectory() as folder:
         chart = shutil.copytree(CHART, Path(folder, "chart"))
         (chart / "templates/notes.yaml").write_text(NOTES_AS_RESOURCE)
-        [notes] = of_kind(render_text(json.dumps(_RECOMMENDED | values), chart), "Notes")
+        [notes] = of_kind(render(chart, **values), "Notes")
     return notes["text"]
 
 
-def problems(resources: list[Resource]) -> list[str]:
-    """What the checks of the manifests find in a release, once its Secret has been filled."""
+def problems(resources: list[Resource], checks: tuple = _CHECKS) -> list[str]:
+    """What the checks of the manifests find in a release, once its Secrets have been filled."""
+    keys = {"synchronizer": caretaker._SECRET_KEYS, "authority": ("ca.crt", "ca.key")}
+    for container in containers(resources, "caretaker"):
+        for name, stems in json.loads(environment(container).get("CERTIFICATES", "{}")).items():
+            keys[name] = ("ca.crt", *(f"{x}.{kind}" for x in stems for kind in ("crt", "key")))
     for secret in of_kind(resources, "Secret"):
-        secret.setdefault("data", dict.fromkeys(caretaker._SECRET_KEYS, ""))
-    checks = (*k8s_checks.CHECKS, *k8s_workload_checks.CHECKS)
+        secret.setdefault("data", dict.fromkeys(keys.get(secret["metadata"]["name"], ()), ""))
     return [what for check in checks for what in check(resources) if what not in _OF_THE_CARETAKER]

@@ -20,6 +20,7 @@ from tests.support.deploy.manifests import (
 
 OUTSIDE = {
     "synchronizer",
+    "authority",
     "synchronizer-2-tls",
     "synchronizer-2-shard-tls",
     "learner-tls-0",
@@ -310,7 +311,7 @@ def rights(resources: list[Resource]) -> Iterator[str]:
             yield f"{name} is in no namespace"
         for rule in resource.get("rules", []) if kind in ("Role", "ClusterRole") else []:
             words = {x for key in ("apiGroups", "resources", "verbs") for x in rule.get(key, [])}
-            if "*" in words or "secrets" in words:
+            if "*" in words or ("secrets" in words and not rule.get("resourceNames")):
                 yield f"{name} gives more than anybody needs"
             if kind == "ClusterRole" and not {*rule.get("resources", [])} <= {"nodes"}:
                 yield f"{name} reaches beyond the namespace"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from pathlib import PurePath
 
 from tests.support.deploy.manifests import (
     Pod,
@@ -280,7 +281,8 @@ def _content(container: Resource, pod: Pod) -> tuple[set[str], set[str]]:
             writable.add(mount["mountPath"])
         for source in sources:
             whole = [{"path": x} for x in ("tls.crt", "tls.key", "ca.crt")]
-            there |= {f"{mount['mountPath']}/{x['path']}" for x in source.get("items", whole)}
+            paths = [PurePath(mount["mountPath"], x["path"]) for x in source.get("items", whole)]
+            there |= {str(x) for path in paths for x in (path, path.parent)}
     return there, writable
 
 
