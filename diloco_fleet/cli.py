@@ -24,6 +24,8 @@ _SECTIONS: Final[Mapping[str, Mapping[str, str]]] = {
         "join": "Train on this machine as a learner of a run elsewhere.",
         "invite": "Make or revoke a code with which machines join a run.",
         "init": "Write the files that run your script here, with Compose and on Kubernetes.",
+        "up": "Install or upgrade the run in every cluster of a project.",
+        "down": "Stop the run in every cluster of a project, and keep it.",
         "plan": "Compare ways to divide chips into learners, and size the hub and the ranks.",
         "certs": "Create certificates and tokens for the processes of a fleet.",
         "prepare": "Prepare a run directory for a fleet that `diloco run` does not start.",

@@ -9,7 +9,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, TypeVar
 
 import click
 
@@ -18,11 +18,10 @@ from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.security.authority import OPERATOR_ADDRESS, tls_settings
 from decoupled_diloco.security.credentials import Security
 from diloco_fleet.admin import compose
+from diloco_fleet.admin.kubernetes.cluster import NAMESPACE
 from diloco_fleet.admin.kubernetes.hub import copy_operator, forward_synchronizers
 from diloco_fleet.admin.security_options import or_operator, security_of, security_options
 from diloco_fleet.run_files import RUNS_FOLDER, RunFiles, find_run, read_fleet
-
-NAMESPACE: Final = "diloco"
 
 F = TypeVar("F", bound=Callable[..., Any])
 

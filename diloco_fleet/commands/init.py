@@ -25,7 +25,7 @@ _PACKAGE: Final = Path(__file__).parents[1]
 _FIRST_COMPOSE_FILE: Final = "compose.project.yaml"
 _FILES: Final = (
     *("run.toml", "Dockerfile", ".dockerignore"),
-    *("compose.env", _FIRST_COMPOSE_FILE, "values.yaml"),
+    *("compose.env", _FIRST_COMPOSE_FILE, "values.yaml", "clusters.yaml"),
 )
 _COMPOSE_FILE: Final = "compose/compose.yaml"
 _ALL_WRITTEN: Final = Template("Each learner runs `$command`, and the run ends after $length.")
@@ -36,8 +36,9 @@ _SOME_KEPT: Final = Template(
 _NEXT_STEPS: Final = Template("""Start the run with:
   diloco run --config run.toml
   docker build --tag $name:dev . && docker compose --env-file compose.env up
-  $playground
+  $on_clusters
 The last two need the base image: make -C $quoted_clone images""")
+_IMAGE: Final = re.compile(r"\w[\w./:@-]*\w", re.ASCII)
 
 
 @click.command()
@@ -53,6 +54,13 @@ The last two need the base image: make -C $quoted_clone images""")
     help="make each learner an island of so many ranks, which torchrun starts [default: python "
     "starts the script]",
 )
+@click.option("--image", help="NAME:TAG under which your clusters can pull the script's image")
+@click.option(
+    "--context",
+    multiple=True,
+    help="kubeconfig context for `diloco up`; the first is the hub, and each further one a "
+    "datacenter",
+)
 @click.option(
     "--clone",
     type=click.Path(exists=True, file_okay=False, path_type=Path),
@@ -60,31 +68,43 @@ The last two need the base image: make -C $quoted_clone images""")
     "package was installed from]",
 )
 def command(
+    *,
     script: Path,
     arguments: tuple[str, ...],
     total_tokens: str | None,
     nproc_per_node: int | None,
+    image: str | None,
+    context: tuple[str, ...],
     clone: Path | None,
 ) -> None:
     """Write the files that run your script here, with Compose and on Kubernetes.
 
-    Writes run.toml, Dockerfile, .dockerignore, compose.env, compose.project.yaml and values.yaml
-    into the working directory, and keeps those that exist. ARGUMENTS are passed to SCRIPT.
+    Writes run.toml, Dockerfile, .dockerignore, compose.env, compose.project.yaml, values.yaml
+    and clusters.yaml into the working directory, and keeps those that exist. ARGUMENTS are passed
+    to SCRIPT.
     """
     clone = _short_path(_checked(clone or _installed_from()))
     words = (_in_project(script), *arguments)
     budget = "" if total_tokens is None else _budget(total_tokens)
     name = re.sub(r"[^a-z0-9]+", "-", Path.cwd().name.lower()).strip("-") or "train"
+    if (context and not image) or (image and not _IMAGE.fullmatch(image)):
+        raise UsageError(
+            Reason.CONFIG_INVALID,
+            "--image must name where the clusters pull from, such as registry.example.com/train:1",
+        )
+    pushed = f"docker build --push --tag {image} . && diloco up"
     fields = {
         "name": name,
-        "image": f"{name}:dev",
+        "image": image or f"{name}:dev",
         "total_tokens": budget or "20B",
         "hash_if_no_budget": "" if budget else "# ",
         "length": f"{budget} tokens" if budget else "the script's passes over its data",
         "clone": str(clone),
         "quoted_clone": shlex.quote(str(clone)),
         "chart": shlex.quote(f"{clone}/k8s/chart"),
-        "playground": shlex.quote(f"{clone}/k8s/playground.sh"),
+        "yaml_chart": toml_value(f"{clone}/k8s/chart"),
+        "on_clusters": pushed if context else shlex.quote(f"{clone}/k8s/playground.sh"),
+        **_clusters(context),
         "compose_file": _for_compose(f"{_FIRST_COMPOSE_FILE}:{clone}/{_COMPOSE_FILE}"),
         # Compose would take a source without a leading dot or slash for the name of a volume.
         "compose_clone": _for_compose(os.path.join(".", clone)),
@@ -121,6 +141,13 @@ def _commands(words: tuple[str, ...], num_ranks: int | None) -> dict[str, str]:
         "pod_command": toml_value((program, *words)),
         "processes": str(num_ranks or 0),
     }
+
+
+def _clusters(contexts: tuple[str, ...]) -> dict[str, str]:
+    """A context's name may be any text, so the datacenters are numbered, as by `diloco plan`."""
+    hub, *others = map(toml_value, contexts or ("",))
+    lines = (f"\n  dc-{number}: {{context: {x}}}" for number, x in enumerate(others, start=1))
+    return {"hub": hub, "datacenters": "".join(lines)}
 
 
 def _for_compose(text: str) -> str:

@@ -1,13 +1,13 @@
 # The run on Kubernetes. run.toml explains its settings, and the chart's values.yaml all the others.
+# `diloco up` installs it in the clusters of clusters.yaml. For one cluster, so does:
 #
 #   helm install run $chart --namespace diloco --create-namespace --values values.yaml
 
 # Push the image to a registry that your clusters can reach, and name it here.
-image: $name:dev
+image: $image
 command: $pod_command
+# In each datacenter, if there are any.
 learners: 2
-# Lets killed pods return at once. Remove this line if you may not create a Role in the namespace.
-caretaker: {enabled: true}
 
 run:
   ${hash_if_no_budget}total_tokens: "$total_tokens"
@@ -23,7 +23,6 @@ learner:
 # snapshots: {location: s3://bucket/snapshots}
 # networkPolicy: {allowHttps: true}
 
-# For several clusters, install this file in each; see "A hub and datacenters" in docs/helm.md.
+# Only for several clusters without `diloco up`; see the chart's README.md.
 # datacenters: {dc-a: 1, dc-b: 1}
-# tls: {mode: secrets}
 # hub: {addresses: [192.0.2.10, 192.0.2.11]}   # the hub's two load balancers

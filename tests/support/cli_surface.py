@@ -31,7 +31,9 @@ SURFACE = {
         --heartbeat-interval-s --heartbeat-timeout-s --push-floor-s --push-timeout-s
         --data-cache-mb --automatic --recipe --help-all """
     + CORPUS,
-    "init": "--total-tokens --nproc-per-node --clone",
+    "init": "--total-tokens --nproc-per-node --image --context --clone",
+    "up": "--file --timeout",
+    "down": "--file --timeout",
     "prepare": "--compose --settings-only --run-dir --key-file --config --data-mode " + CORPUS,
     "status": "--run-dir --address --json --watch " + CLUSTER + SECURITY,
     "doctor": "--address --run-dir --role --device --model --embedding --step-seconds "

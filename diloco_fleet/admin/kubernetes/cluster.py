@@ -15,6 +15,8 @@ from diloco_fleet.admin.kubernetes.kubectl import Kubectl
 Object = dict[str, Any]
 """An API object as parsed JSON."""
 
+NAMESPACE: Final = "diloco"
+
 FLEET: Final = "app.kubernetes.io/part-of=decoupled-diloco"
 """Label selector for all objects of a fleet."""
 
@@ -233,6 +235,14 @@ class Cluster:
         """
         arguments = ("exec", pod, f"--container={container}", "--", *command)
         return self.kubectl.run(self._in_context(f"pod {pod}"), *arguments, timeout_s=_COMMAND_S)
+
+    def last_output(self, pod: str) -> str:
+        """Returns the end of a learner's log, or why that cannot be read."""
+        path = f"/api/v1/namespaces/{self.namespace}/pods/{pod}/log?container=learner&tailLines=20"
+        try:
+            return self.kubectl.request(f"the log of {pod}", "GET", path).decode(errors="replace")
+        except DilocoError as error:
+            return error.message
 
     # -- calls ------------------------------------------------------------------------------------
 

@@ -24,7 +24,7 @@ from tests.support.documents import ROOT, run_shell
 from tests.support.fleet.command_line import diloco, refused
 
 FILES = {"run.toml", "Dockerfile", ".dockerignore", "values.yaml"}
-FILES |= {"compose.env", "compose.project.yaml"}
+FILES |= {"compose.env", "compose.project.yaml", "clusters.yaml"}
 AWKWARD = ("--note", 'it\'s "$HOME" #1 \\n', "größe: no")
 
 
@@ -107,6 +107,8 @@ def test_a_budget_gets_one_spelling(given, spelled):
         (("train.py", "--total-tokens=many"), "whole number"),
         (("train.py", "--clone=."), "--clone"),
         ((str(ROOT / "examples/train.py"),), "copy it here"),
+        (("train.py", "--context=hub"), "--image"),
+        (("train.py", "--image=a: b"), "--image"),
         (("trian.py",), "does not exist"),
     ],
 )
