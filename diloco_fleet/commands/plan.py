@@ -31,7 +31,6 @@ from decoupled_diloco.settings import RunSettings
 from diloco_fleet.local.plan import run_flags
 from diloco_fleet.planning.chart_values import (
     MARGIN,
-    certificate_command,
     chart_values,
 )
 from diloco_fleet.planning.model import CODEC_BITS, COUNT, RATE, FleetModel
@@ -75,9 +74,8 @@ trains. uptime: the share of time in which any learner trains. particip.: the sh
 in a round. link/s, hub/s: traffic of one learner and of all, each way. memory: without shards."""
 _VALUES_NOTE: Final = """\
 Values for the Helm chart, computed by `diloco plan` for a model that is trained with AdamW in fp32.
-Give Helm a second file after this one, with your image, command, checkpoints.location and
-snapshots.location. Add the run's length unless it stands below, and hub.addresses and
-router.address if there are datacenters. See docs/helm.md.
+Give `diloco up` or Helm a second file, with your image, command, checkpoints.location and
+snapshots.location. Add the run's length unless it stands below. See docs/helm.md.
 A synchronizer with shards gets more memory than the plan's table shows, because snapshots and the
 traffic of a site may have to pass through it."""
 _SIZES: Final = ("processes", "cores", "memory", "disk", "written/s", "in/s", "out/s")
@@ -407,8 +405,6 @@ def _write_values(path: Path, plan: _Plan, sites: int | None) -> None:
     )
     assumed = textwrap.fill(_assumptions(model, run, hub, hosts), 98, break_on_hyphens=False)
     text = textwrap.indent(f"{_VALUES_NOTE}\n{assumed}\n", "# ")
-    if sites:
-        text += f"# Issue the certificates with:\n#   {certificate_command(values)}\n"
     text += yaml.safe_dump(values, sort_keys=False, default_flow_style=None, width=100)
     write_atomically(path, lambda temporary: temporary.write_text(text))
 

@@ -76,7 +76,7 @@ def chart_values(
         counts = {
             f"dc-{x + 1}": len(range(x, run.num_learners, num_sites)) for x in range(num_sites)
         }
-        values = {"role": "hub", "datacenters": counts, "tls": {"mode": "secrets"}}
+        values = {"role": "hub", "datacenters": counts}
     values["run"] = chosen_settings(run)
     del values["run"]["num_learners"]  # The chart counts them.
     values |= _learners(model, rank, gpus_per_node)
@@ -96,18 +96,6 @@ def chart_values(
         **_grace(_EVALUATOR_GRACE_S, export_s),
     }
     return values
-
-
-def certificate_command(values: Values) -> str:
-    """Returns the command that issues every certificate for the values of a hub and its sites."""
-    words = ["diloco certs fleet --synchronizer synchronizer-0 --synchronizer synchronizer-1"]
-    if (num_shards := values["synchronizer"]["shards"]) > 1:
-        words.append(f"--shards {num_shards}")
-    for name, count in values["datacenters"].items():
-        words.append(f"--learners {name}={count}")
-        if "relay" in values:
-            words.append(f"--relays {name}={values['relay']['replicas']}")
-    return " ".join(words)
 
 
 def _learners(model: FleetModel, rank: RankLoad, gpus_per_node: int) -> Values:

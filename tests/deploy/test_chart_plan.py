@@ -3,16 +3,12 @@
 from __future__ import annotations
 
 import json
-import re
 from pathlib import Path
 
 import pytest
 import yaml
-from click.testing import CliRunner
 
-from decoupled_diloco.security.certificates import load_certificate
 from diloco_fleet.cli import main
-from diloco_fleet.commands.certs import command as certs
 from diloco_fleet.local.settings import resolve
 from tests.support.deploy.chart import CHART, IMAGE, helm, problems
 from tests.support.deploy.manifests import environment, find, of_kind, pods, quantity
@@ -128,11 +124,9 @@ def test_70b_on_two_sites_of_512_gpus_keeps_its_pace_and_passes_the_checks(plan)
     site = release("--set=role=datacenter,datacenter=dc-1")
     targets = [x["spec"].get("externalName") for x in of_kind(site, "Service")]
     assert targets.count(OWN["router"]["address"]) == 2 * num_shards
-    [line] = re.findall(r"diloco certs (fleet .*)", VALUES.read_text())
-    assert CliRunner().invoke(certs, line.split()).exit_code == 0
-    issued = Path("certs/synchronizer/synchronizer-1-shard/tls.crt").read_bytes()
-    assert f"synchronizer-1-shard-{num_shards - 1}" in load_certificate(issued, "").hosts
-    assert Path("certs/learner/dc-2-0").is_dir()
+    issued = json.loads(environment(specs["caretaker"]["containers"][0])["CERTIFICATES"])
+    hosts = issued["synchronizer-1-shard-tls"]["tls"]["hosts"]
+    assert f"synchronizer-1-shard-{num_shards - 1}" in hosts
 
 
 def test_sites_with_several_learners_get_relays_that_can_stand_in_for_each_other(plan):

@@ -9,14 +9,12 @@ from pathlib import Path
 
 import pytest
 import torch
-import yaml
 from safetensors.torch import load_model
 
 from benchmarks.harness.polling import wait_for
 from diloco_fleet.local.plan import free_ports
 from examples.pretrain import Transformer
 from tests.support.documents import ROOT, blocks, page, run_shell, started_shell
-from tests.support.programs import require
 
 pytestmark = pytest.mark.release
 
@@ -77,19 +75,6 @@ def test_the_plan_prints_the_lines_that_the_guide_shows(clone):
     printed = run_shell(block_with("diloco plan"), clone)
     [shown] = blocks(GUIDE, "text")
     assert set(shown.splitlines()) <= set(printed.splitlines())
-
-
-def test_the_planned_values_render_for_the_hub_and_both_sites(clone):
-    require("helm", "install it")
-    run_shell(block_with("diloco plan"), clone)
-    (clone / "run.yaml").write_text(blocks(GUIDE, "yaml")[0])
-    render = block_with("helm install").replace("helm install", "helm template")
-    run_shell(f"exec > manifests.yaml\n{render}", clone)
-    printed = (clone / "manifests.yaml").read_text()
-    jobs = [x for x in yaml.safe_load_all(printed) if x and x["kind"] == "Job"]
-    islands = [x["spec"] for x in jobs if x["metadata"]["name"].startswith("learner")]
-    assert [x["parallelism"] for x in islands] == [2, 2]
-    assert re.search(r"DILOCO_RECIPE: \"?fast", printed)
 
 
 def test_two_nodes_pass_the_check_of_an_island(clone):

@@ -15,6 +15,7 @@ from decoupled_diloco.security.codes import parse_code
 from diloco_fleet.admin.kubernetes import waiting
 from diloco_fleet.commands import chaos
 from tests.support.deploy.fake_api import FakeApi, as_contexts
+from tests.support.documents import ROOT, blocks, page
 from tests.support.fleet.command_line import diloco, refused
 from tests.support.messages import mentions
 
@@ -214,6 +215,21 @@ def test_a_relay_a_router_and_a_remote_standby_get_what_they_need(project: Proje
     second = project.east.secret("join")
     assert second["code"] == first["code"]
     assert second["relay-code"] != first["relay-code"], "it must name the second relay too"
+
+
+@pytest.mark.release
+def test_the_files_of_the_guide_start_its_plan(project: Project):
+    guide = page("guide")
+    [plan] = re.findall(r"(?m)^diloco (plan .*--values.*)", guide.replace("\\\n", ""))
+    project.run(*shlex.split(plan))
+    for name, text in zip(("run.yaml", "clusters.yaml"), blocks(guide, "yaml"), strict=True):
+        Path(name).write_text(text)
+    Path("k8s").symlink_to(ROOT / "k8s")
+    assert mentions(project.run("up"), "dc-1: training", "dc-2: training")
+    islands = [x for site in (project.east, project.west) for x in site.objects["jobs"].values()]
+    assert [x["spec"]["parallelism"] for x in islands] == [2, 2]
+    settings = project.hub.objects["configmaps"]["run"]["data"]
+    assert (settings["DILOCO_SYNC_INTERVAL"], settings["DILOCO_CODEC_UP"]) == ("12", "int4")
 
 
 @pytest.mark.parametrize(
