@@ -7,7 +7,6 @@ import gc
 import math
 import os
 from contextlib import ExitStack
-from dataclasses import replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Final
@@ -19,6 +18,7 @@ from decoupled_diloco.config.loading import click_options, load_settings
 from decoupled_diloco.errors import UsageError
 from decoupled_diloco.rpc.enrollment import Enrollment
 from decoupled_diloco.rpc.event_loop import loop_factory
+from decoupled_diloco.security.authority import tls_settings
 from decoupled_diloco.security.codes import read_code
 from decoupled_diloco.security.identity import check_site
 from decoupled_diloco.security.settings import SecuritySettings
@@ -93,17 +93,24 @@ def command(
     # A site's processes may share an environment, whose other variables describe its learners.
     environ = {k: v for k, v in os.environ.items() if k.removeprefix("DILOCO_").lower() in flags}
     environ.pop("DILOCO_ADDRESS", None)
-    settings = load_settings(ServerSettings, flags=flags, environ=environ, defaults=_DEFAULTS).value
-    configure_logging(
-        log_format="json" if settings.log_format == "json" else "text", process="relay"
-    )
-    gc.freeze()
-    check_site(site)
     with ExitStack() as stack:
+        files = {}
         if join_code:
             folder = Path(stack.enter_context(TemporaryDirectory(ignore_cleanup_errors=True)))
+            files = tls_settings(folder)  # Settings such as denied_file need them.
+        defaults = _DEFAULTS | files
+        settings = load_settings(
+            ServerSettings, flags=flags, environ=environ, defaults=defaults
+        ).value
+        configure_logging(
+            log_format="json" if settings.log_format == "json" else "text", process="relay"
+        )
+        gc.freeze()
+        check_site(site)
+        if join_code:
             enrollment = Enrollment(read_code(join_code, relay=site), site, folder, addresses)
-            settings = replace(settings, **enrollment.start(settings, timeout_s=math.inf))
+            given = load_settings(SecuritySettings, flags=flags, environ=environ).value
+            enrollment.start(given, timeout_s=math.inf)
         runner = stack.enter_context(asyncio.Runner(loop_factory=loop_factory()))
         return runner.run(
             serve_until_stopped(settings, run_relay(settings, site, addresses, run_id))
