@@ -134,7 +134,7 @@ def _load_checkpoint(fleet: LockstepFleet) -> None:
     initial = fleet.setup.build_model().parameters()
     weights = member.trainee.weights
     model = torch.nn.ParameterList([weights])  # It shares their memory.
-    check = ReplacedWeights(ModuleParameters(model), warn=lambda *_: None)
+    check = ReplacedWeights(ModuleParameters(model), warn=lambda *_: None, protects=True)
     check.on_join(is_trained=True)
     weights.copy_(torch.nn.utils.parameters_to_vector(initial).detach())
     fleet.train()
