@@ -139,7 +139,7 @@ def test_a_package_without_a_reason_fails_the_audit(
     audit: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """One that is installed, and that the lock would pin though nothing wants it any more."""
-    asked = [x for x in audit.asked_for() if x[0].name != "docker"]
+    asked = [x for x in audit.asked_for() if x[0].name != "uvloop"]
     arguments = ["audit", "--offline", "--output", str(tmp_path)]
     monkeypatch.setattr(sys, "argv", arguments)
     assert audit.main() == 0
@@ -148,7 +148,7 @@ def test_a_package_without_a_reason_fails_the_audit(
     monkeypatch.setattr(audit, "asked_for", lambda: asked)
     assert audit.main() == 1
     told = capsys.readouterr().out
-    assert mentions(told, f"docker=={pins()['docker']}", "make lock")
+    assert mentions(told, f"uvloop=={pins()['uvloop']}", "make lock")
     assert f"{number} pinned packages, {number - 1} with a reason" in told
     assert "NO REASON" in (tmp_path / "packages.txt").read_text()
 
