@@ -116,6 +116,8 @@ async def joined(create, fleet, name, peer=None, source=None, **options):
 async def _from_peer(create, _way, _folder):
     async with serving(settings=SETTINGS) as fleet, joined(create, fleet, "a") as veteran:
         await train(veteran, NUM_EARLIER_STEPS)
+        # On a busy machine the rounds lag, and the newcomer would begin with untrained fragments.
+        await train_until(veteran, lambda: veteran.learner.global_step > SETTINGS.num_fragments)
         async with joined(create, fleet, "b", veteran, "peer", recover="peer") as newcomer:
             trainees = (newcomer, veteran)
             return await asyncio.gather(*(train(x, NUM_COMPARED_STEPS) for x in trainees))
