@@ -153,7 +153,8 @@ class Peer:
 
     Attributes:
         address: where it was asked.
-        position: (term, global step) of the newest record in its store.
+        position: (term, global step) of the newest record in its store. A former leader leaves out
+            a round that it has stored and never published.
         standing: how to read that position.
         leads: its claim, if it leads.
     """

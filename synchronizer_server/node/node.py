@@ -346,6 +346,8 @@ class Node:
         if engine.deps.replicas is not None:
             engine.deps.replicas.leader.close(close_error)
         await engine.close(close_error)
+        if self._copy is not None and (replicas := engine.deps.replicas) is not None:
+            self._copy.on_term_ended(engine.core.state.term, replicas.core.published)
         if engine.deps.tape is not None:
             engine.deps.tape.close()
         engine.deps.journal.close()

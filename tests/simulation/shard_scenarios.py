@@ -15,6 +15,7 @@ from decoupled_diloco.layout import Share
 from decoupled_diloco.outer import FragmentState, OuterSettings
 from decoupled_diloco.storage.range_files import Position, RangeFile, encode_checkpoint
 from decoupled_diloco.v1.admin_pb2 import RollBackFragmentRequest
+from synchronizer_server.core.election import PROMOTE_COMMAND
 from synchronizer_server.leader import sharded_fragments
 from tests.simulation.harness.convergence import StoreLostError
 from tests.simulation.harness.learner import FlatModel
@@ -131,6 +132,9 @@ def a_shard_freezes_for_good(seed):
     with sharded_fleet(seed) as fleet:
         leader, standby = fleet.until_healthy()
         shard = hit_at(fleet, (Actor.LEADER, "write_record:after"), ShardFault.FREEZE, FOREVER_S)
+        fleet.until(lambda: not leader.is_leader or leader.engine.core.state.shards_problem)
+        fleet.wait(fleet.settings.lease_timeout_s)
+        assert not leader.is_leader, "the leader waits until it counts as stalled"
         fleet.until(lambda: standby.engine is not None)
         fleet.publish_rounds()
         assert shard.name in leader.why_not_ready
@@ -382,6 +386,36 @@ def a_shard_is_lost_for_good_while_the_lease_store_is_down(seed):
         assert not fleet.converge()
 
 
+def the_lease_store_restarts_as_a_leader_without_its_shard_steps_down(seed):
+    """The standby must win a survey, although the former leader has stored one more round."""
+    with sharded_fleet(seed) as fleet:
+        leader, standby = fleet.until_healthy()
+        shard = hit_at(fleet, (Actor.LEADER, "write_record:after"), ShardFault.FREEZE, FOREVER_S)
+        fleet.until(lambda: not leader.is_leader)
+        fleet.lease_store.kill()
+        fleet.wait(2 * fleet.settings.lease_timeout_s)
+        assert fleet.tip_of(leader) > fleet.tip_of(standby)
+        fleet.lease_store.start()
+        fleet.until(lambda: standby.engine is not None)
+        fleet.publish_rounds()
+        shard.kill()
+        assert not fleet.converge()
+
+
+def the_leader_loses_a_volume_one_published_round_ahead_of_its_standby(seed):
+    """Learners hold that round, so the standby waits for an operator and names the command."""
+    with sharded_fleet(seed, overlap=1) as fleet:
+        leader, standby = fleet.until_healthy()
+        fleet.publish_rounds(1)
+        standby.kill()
+        hit_at(fleet, PUBLISHED, ShardFault.EMPTY_VOLUME, 0.2)
+        standby.start()
+        fleet.wait(10 * fleet.settings.lease_timeout_s)
+        assert fleet.counts["terms"] == 1
+        assert fleet.tip_of(leader)[1] == fleet.tip_of(standby)[1] + 1
+        assert PROMOTE_COMMAND in standby.why_not_ready
+
+
 def no_learner_reaches_a_shard(seed):
     """Their ranges go through the leader."""
     with sharded_fleet(seed, quorum=2) as fleet:
@@ -430,5 +464,7 @@ SHARD_SCENARIOS = (
     an_outer_step_overflows_on_one_shard,
     a_shard_restarts_while_the_lease_store_is_down,
     a_shard_is_lost_for_good_while_the_lease_store_is_down,
+    the_lease_store_restarts_as_a_leader_without_its_shard_steps_down,
+    the_leader_loses_a_volume_one_published_round_ahead_of_its_standby,
     no_learner_reaches_a_shard,
 )
