@@ -397,6 +397,36 @@ def a_learner_is_replaced_after_its_push_was_accepted(seed):
         assert not fleet.converge()
 
 
+def a_grant_reaches_the_lease_store_after_its_learner_has_joined(seed):
+    """It must record the incarnation that is in use, or a leader would fence that learner."""
+    with directed_fleet(seed, num_learners=2) as fleet:
+        leader, _ = fleet.until_healthy()
+        delay_s = 5 * fleet.settings.lease_timeout_s
+        delays = [delay_s]
+        fleet.lease_store.extra_delay_s = lambda _, command: (
+            delays.pop() if command == "grant_incarnation" and delays else 0.0
+        )
+        fleet.learners[0].kill()
+        fleet.learners[0].start()
+        fleet.until(lambda: not delays)
+        fleet.wait(delay_s + 0.1)  # A wrong entry would expire, because no heartbeat renews it.
+        leader.kill()
+        assert not fleet.converge()
+
+
+def a_learner_pushes_twice_from_one_base(seed):
+    """Its updates are late, and it tracks no pushes, as after one that was judged harmful."""
+    with directed_fleet(seed, num_learners=2, quorum=1) as fleet:
+        fleet.until_healthy()
+        exchange = fleet.learners[0].exchange
+        exchange._pending.take = lambda **_: []
+        exchange.distrust_work()
+        fleet.publish_rounds(3 * fleet.settings.num_fragments)
+        del exchange._pending.take
+        assert not fleet.converge()
+        assert exchange.counts.pushes[Reason.ALREADY_MERGED]
+
+
 def a_forced_promotion_fails_on_a_full_disk_and_is_repeated(seed):
     """The standby must go on following after it has sent the error to the operator."""
     with directed_fleet(seed) as fleet:
@@ -640,4 +670,6 @@ SCENARIOS = (
     a_standby_dies_before_it_syncs_a_record_and_then_loses_power,
     the_leader_loses_unsynced_rounds_and_returns_before_its_standby,
     a_learner_pushes_against_a_lost_version,
+    a_learner_pushes_twice_from_one_base,
+    a_grant_reaches_the_lease_store_after_its_learner_has_joined,
 )

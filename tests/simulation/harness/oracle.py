@@ -611,6 +611,7 @@ class Oracle:
         assert all(x.learner_id != key.learner_id for x in accepted), f"{key} is accepted twice"
         staged = engine.pending_pushes.find(key)
         assert staged is not None, f"{key} is accepted and was never opened"
+        self._check_base(engine, key, contribution.base)
         vector, stretch = self._expected_vector(engine, staged, contribution.base)
         steps = contribution.base.global_step, key.global_step
         age = merges_between(*steps, self._layout.num_fragments)
@@ -619,6 +620,13 @@ class Oracle:
             _Accepted(key.learner_id, effect.weight, vector, stretch, age, site_sum, staged.answer)
         )
         self._ever_accepted.add((term, key.global_step, key.learner_id))
+
+    def _check_base(self, engine: Engine, key: ev.PushKey, base: Version) -> None:
+        """A push that is not rebased merges to the right bits from any base, even a lost one."""
+        state = engine.core.state
+        records = self.lineages.ancestry((state.term, state.committed))
+        is_ours = any(x.record.versions[key.fragment].digest == base.digest for _, x in records)
+        assert is_ours, f"{key} is accepted against {base}, which is on another lineage"
 
     def _expected_vector(
         self, engine: Engine, staged: PendingPush, base: Version
