@@ -93,7 +93,8 @@ def test_samples_that_reached_no_fragment_are_delivered_later_or_trained_again(f
         fleet.engine.handle(ev.LossJudged(learner_id="l1", divergence=""))
         if then == "failover":
             fleet.restart(fleet.leader(), 5)
-        fleet.run_to(12)
+        # Without a failover, the push that is under way stays stuck until its timeout.
+        fleet.run_to(16 if (fault, then) == ("congestion", "nothing") else 12)
         in_model = samples_in_model(fleet)
         assert set() < listed_as_merged(fleet) <= set(in_model)
         assert fault == "quarantine" or fleet.merged_share("l1") > 0.9
