@@ -1,5 +1,8 @@
-"""A closed scheduler leaves no work for the garbage collector to warn about."""
+"""A scheduler ends every wait, and once closed leaves no work for the garbage collector."""
 
+import asyncio
+
+from decoupled_diloco.rpc.reachability import is_set_within
 from tests.simulation.harness.loop import Process, ProcessLoop, Scheduler
 
 
@@ -20,3 +23,18 @@ def test_a_generator_that_is_dropped_after_the_close_gets_no_task():
     scheduler.close()
     held.clear()
     assert loop.tasks == []
+
+
+def test_a_wait_for_less_than_the_resolution_of_the_clock_ends():
+    scheduler = Scheduler()
+    scheduler.run(30.0)
+    loop = ProcessLoop(Process(scheduler, "a"))
+
+    async def wait():
+        while scheduler.now <= 30.0:
+            await is_set_within(asyncio.Event(), 1e-16)
+
+    task = loop.create_task(wait())
+    scheduler.run(31.0)
+    assert task.done()
+    scheduler.close()

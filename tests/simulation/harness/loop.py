@@ -21,6 +21,8 @@ _TIMER_LATENESS_S: Final = 1e-6
 """Real timers fire after their time, never at it; code may rely on the clock having moved."""
 _MAX_CALLBACKS: Final = 2_000_000
 """Far more than any simulation needs; beyond it, some task is spinning."""
+_CALLBACKS_PER_INSTANT: Final = 10_000
+"""Then the clock moves. A wait for less than its resolution sets no timer, and would never end."""
 _MAX_CANCELLATIONS: Final = 1000
 
 
@@ -136,6 +138,7 @@ class Scheduler:
 
     def _run_ready(self) -> None:
         ready = self.ready
+        num_before = self._num_callbacks
         while ready:
             handle = ready.popleft()
             if handle.is_cancelled:
@@ -150,6 +153,8 @@ class Scheduler:
                     asyncio._set_running_loop(loop)
             self._num_callbacks += 1
             assert self._num_callbacks < _MAX_CALLBACKS, f"{handle.callback} is spinning"
+            if (self._num_callbacks - num_before) % _CALLBACKS_PER_INSTANT == 0:
+                self.now += self.lateness_s
             if handle.context is None:
                 handle.callback(*handle.args)
             else:
