@@ -212,7 +212,7 @@ def judge_data(fleet: Fleet, num_faults: int) -> dict[str, bool]:
 
 
 def judge_work(fleet: Fleet) -> dict[str, bool]:
-    """Returns the claims about each learner's steps. A restart may lose those of two syncs."""
+    """Returns a claim about each learner's steps. A restart may lose the steps of two syncs."""
     restarts = {x.name: x.restarts for x in read_fleet(fleet.files.fleet).processes}
     claims = {}
     for name, work in fleet.report().work_by_learner.items():

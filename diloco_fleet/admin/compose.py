@@ -1,6 +1,6 @@
 """Finds a running Compose fleet and its operator's certificate, through the docker command.
 
-Whoever may use the container engine can read every volume anyway, so this grants nothing new.
+A user of the container engine can already read every volume, so this grants nothing new.
 """
 
 from __future__ import annotations

@@ -220,11 +220,14 @@ class AuthorityService(rpc.AuthorityServiceServicer):
 def _granted(peer: Identity, name: str) -> tuple[Role, str]:
     """Only a learners' code leaves the name to its holder. Raises ``IDENTITY_MISMATCH``."""
     if peer.role is not Role.CODE:
-        role, granted = peer.role, peer.name
+        role = peer.role
+        granted = peer.name
     elif peer.scope.relay:
-        role, granted = Role.RELAY, peer.scope.relay
+        role = Role.RELAY
+        granted = peer.scope.relay
     else:
-        role, granted = Role.LEARNER, name
+        role = Role.LEARNER
+        granted = name
     if granted != name:
         why = f"{peer} can get a certificate only for {role}/{granted}; {NEW_CODE}"
         raise DilocoError(Reason.IDENTITY_MISMATCH, why, identity=peer)

@@ -122,7 +122,7 @@ def test_the_learner_of_a_dead_node_trains_again_within_two_minutes(
     assert delay_s <= MAX_REPLACEMENT_S
     assert (fleet.kubectl.get("pvc", claim)["spec"]["volumeName"] != volume) is is_stuck
 
-    # Helm still owns the claim, and the node's return disturbs nobody.
+    # Helm still owns the claim, and the node's return disturbs no learner.
     fleet.upgrade()
     fleet.cluster.nodes[last].start()
     fleet.wait_merging(2, since=time.time())

@@ -405,7 +405,7 @@ def test_a_store_that_redis_excludes_does_not_lead_past_signs_of_more_rounds(ans
 
 @pytest.mark.parametrize(("global_step", "leads"), [(0, True), (10, False)])
 def test_a_store_with_only_the_seed_leads_if_the_listed_store_is_empty(global_step, leads):
-    """The listed store waits for this one, so nobody else could lead."""
+    """The listed store waits for this one, so no other synchronizer could lead."""
     core = started(peers=("b:1", "c:1"))
     core.on_replica_changed(position=(1, global_step))
     listed = peer((0, 0), standing=Standing.EMPTY)
