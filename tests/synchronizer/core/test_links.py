@@ -159,3 +159,15 @@ def test_no_grace_window_waits_for_a_learner_that_is_still_joining():
     site.report("a", "x")
     assert "grace" not in {x.state for x in site.core.state.rounds}
     assert site.run(2 * SYNC_S).pace >= 1.0
+
+
+def test_a_hiccup_costs_no_contribution():
+    site = congested("ab", "x", 100.0)
+    learner = site.core.state.roster.find("x")
+    num_missed = site.core.state.committed - learner.num_accepted
+    site.run(0.5)
+    site.push_s = 0.05
+    site.run(0.25)
+    site.run(2 * SYNC_S)
+    assert not site.core.state.links.slow
+    assert site.core.state.committed - learner.num_accepted == num_missed
