@@ -413,7 +413,7 @@ class RunSettings:
 
     @property
     def rests_at_budget(self) -> bool:
-        """Whether learners hold a last sync once ``total_tokens`` are spent."""
+        """Whether learners hold a last sync once the run's tokens or global steps are spent."""
         return self.keeps_delayed_steps and self.data_mode == "leases"
 
     @property

@@ -275,7 +275,7 @@ class Participant(ABC):
 
         It counts the step, writes pending updates into the model, copies the fragments that are due
         next and queues a report. It also copies the inner state if a peer has requested it, and the
-        training state if a snapshot or checkpoint is due. Only the step that finds the token budget
+        training state if a snapshot or checkpoint is due. Only the step that finds the run's budget
         spent waits, until the learner's work is in every fragment.
 
         On a GPU, it waits for the end of the previous step, but not of this one. If the loss and
@@ -404,7 +404,7 @@ class Participant(ABC):
         self._same_batches.after_step()
 
     def _rest_at_budget(self) -> float:
-        """Holds the last sync if the token budget is spent, and returns its seconds."""
+        """Holds the last sync if the run's budget is spent, and returns its seconds."""
         _, progress = self._step_and_progress
         if not progress.is_spent or progress.is_complete or not self.settings.rests_at_budget:
             return 0.0
@@ -422,6 +422,8 @@ class Participant(ABC):
             self._schedule.follow(self._schedule.step_at(progress))
         if self._session is not None and progress.total_tokens:
             self._session.exchange.trace.progressed(progress.share)
+        elif self._session is not None:
+            self._session.exchange.trace.progressed(whole.share if whole.paced_step else 0.0)
 
     def _step_session(self, step: Step, notes: Sequence[EncodedPosition]) -> None:
         session = self._root
@@ -480,7 +482,7 @@ class Participant(ABC):
             return None
         with self.paused(), replacing_weights(self._own_module):
             outcome = Outcome(self._call("meet", lambda session: session.rest(is_last=is_last)))
-        if outcome is Outcome.MET:
+        if outcome is Outcome.MET or self._view.finished:
             self._adopt_met()
         return outcome
 
@@ -491,15 +493,18 @@ class Participant(ABC):
             self._weights.follow_all()
 
     def _meet_at_end(self, reason: str) -> None:
-        """Holds the last sync, if the learner is drained or its script's length is the run's."""
+        """Holds the last sync, if the learner is drained, or the run ends with its script."""
         has_ended = reason == SCRIPT_ENDED and sys.exc_info()[0] is None
         if not (has_ended and self._entering_thread):
             return
         weights = self._weights
-        is_due = self.settings.epochs or self._passes.has_length or self._view.draining
+        view = self._view
+        is_put_off = view.progress.paced_step and not view.finished
+        is_due = self.settings.epochs or self._passes.has_length or view.draining or is_put_off
         # Weights that the script has changed since, such as its best ones, are left alone.
         if is_due and not self._call("close", lambda _: weights and weights.have_changed()):
-            self._passes.is_complete = self._meet(is_last=True) is not Outcome.STOPPED
+            has_met = self._meet(is_last=True) is not Outcome.STOPPED
+            self._passes.is_complete = has_met and not is_put_off
         if self._meter.num_steps or self._view.draining:
             return
         # A script that has not asked to train, and leaves a run that goes on, delivers no model.
@@ -686,7 +691,10 @@ class Participant(ABC):
 
     @property
     def global_step(self) -> int:
-        """Global step of the newest applied update. Learning-rate schedules follow it."""
+        """Global step of the newest applied update. Learning-rate schedules follow it.
+
+        It also counts the last rounds of ``total_global_steps``, while their steps are trained.
+        """
         return self._view.global_step
 
     @property

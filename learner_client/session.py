@@ -267,12 +267,14 @@ class Session:
         def is_synced(is_caught_up: bool) -> bool:
             if self.exchange.connection.failure is not None:
                 raise self.exchange.connection.failure
+            if self.view.global_step < global_step:  # The remaining rounds may wait for this rest.
+                self.rest_at_budget(_PATIENCE_S if timeout_s is None else timeout_s)
             is_current = not count_not_final(self.exchange) if self.view.finished else is_caught_up
             return is_current and self.view.global_step >= global_step
 
         return self._catch_up(is_synced, timeout_s)
 
-    def rest(self, *, is_last: bool) -> Outcome:
+    def rest(self, *, is_last: bool, offline_s: float | None = None) -> Outcome:
         """Waits at the script's next meeting, or at its last, while its steps are merged."""
         worker = self._running()
 
@@ -288,7 +290,7 @@ class Session:
         may_deliver = run.data_mode == "leases" and not run.total_global_steps
         if is_last and self.view.draining and may_deliver:
             deliver(self.exchange, self.data, cross, self._last_sync_s)
-        offline_s = self._join_timeout_s
+        offline_s = self._join_timeout_s if is_last else offline_s
         outcome = rest(self.exchange, self.data, cross, is_last=is_last, offline_s=offline_s)
         if outcome is Outcome.MET:
             self._monitor.journal.write("met", is_last=is_last)  # The launcher reads it.
@@ -309,14 +311,16 @@ class Session:
         limit_s = _PATIENCE_S if timeout_s is None else timeout_s
         self._buffers.adopt(limit_s if self._task is None else 0.0, is_finished=self.view.finished)
 
-    def rest_at_budget(self) -> None:
-        """Holds the last sync, if an update has shown that the token budget is spent.
+    def rest_at_budget(self, offline_s: float | None = None) -> None:
+        """Holds the last sync, if the leader has shown that the run's budget is spent.
 
         If the learners meet before the run is complete, its last rounds need a further step.
         """
-        exchange = self.exchange
-        if exchange.run_progress.is_spent and exchange.may_wait and self.grant.has_meetings:
-            self.rest(is_last=False)
+        progress = self.exchange.run_progress
+        grant = self.grant
+        may_rest = self.exchange.may_wait and grant.has_meetings and grant.settings.rests_at_budget
+        if progress.is_spent and may_rest and not progress.is_complete:
+            self.rest(is_last=False, offline_s=offline_s)
 
     def wait_at_budget(self) -> None:
         """Waits while the learner is cut off and the fleet has probably spent its token budget."""

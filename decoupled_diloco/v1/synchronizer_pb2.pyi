@@ -333,7 +333,7 @@ class JoinRequest(_message.Message):
     script: _builtins.str
     """A digest of the user's script and its arguments; empty if it is unknown."""
     rests_at_budget: _builtins.bool
-    """True if the learner rests for a last sync once an update shows that total_tokens are spent."""
+    """True if the learner rests for a last sync once total_tokens or total_global_steps are spent."""
     knows_sources: _builtins.bool
     """Read only by release 0.8.0."""
     @_builtins.property
@@ -1432,6 +1432,7 @@ class Schedule(_message.Message):
     DUE_FRAGMENTS_FIELD_NUMBER: _builtins.int
     IS_LOCKSTEP_FIELD_NUMBER: _builtins.int
     OVERWRITES_FIELD_NUMBER: _builtins.int
+    PACED_STEP_FIELD_NUMBER: _builtins.int
     global_step: _builtins.int
     """Last committed global step."""
     is_lockstep: _builtins.bool
@@ -1441,6 +1442,10 @@ class Schedule(_message.Message):
     overwrites: _builtins.bool
     """True if the next update of each fragment must overwrite the learner's unpushed work, because it
     is quarantined for harm or a fragment is rolled back.
+    """
+    paced_step: _builtins.int
+    """The global step that training has reached while the run's last rounds are put off, or 0. Once
+    it is total_global_steps, a learner that has joined with rests_at_budget rests for them.
     """
     @_builtins.property
     def due_fragments(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
@@ -1453,10 +1458,11 @@ class Schedule(_message.Message):
         due_fragments: _abc.Iterable[_builtins.int] | None = ...,
         is_lockstep: _builtins.bool = ...,
         overwrites: _builtins.bool = ...,
+        paced_step: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["due_fragments", b"due_fragments", "global_step", b"global_step", "is_lockstep", b"is_lockstep", "overwrites", b"overwrites"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["due_fragments", b"due_fragments", "global_step", b"global_step", "is_lockstep", b"is_lockstep", "overwrites", b"overwrites", "paced_step", b"paced_step"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -80,7 +80,9 @@ class TraceEntry(_message.Message):
     batch_share: _builtins.float
     """Steps train on this share of a batch from now on: above 0, at most 1."""
     progress: _builtins.float
-    """In a run with total_tokens: the learner's progress from now on, from 0 to 1."""
+    """The learner's progress from now on, from 0 to 1, in a run with total_tokens or while the
+    last sync of total_global_steps is put off.
+    """
     @_builtins.property
     def begin(self) -> Global___Begin:
         """The process begins to train; always first."""

@@ -36,6 +36,8 @@ class RunProgress(NamedTuple):
         own_samples: the part of ``num_samples`` from the data that this learner has too.
         has_own_schedule: whether the leader has found that this branch has new data, so that its
             schedule begins at the branch.
+        paced_step: the global step that training has reached while the run's last rounds are put
+            off, or 0.
     """
 
     global_step: int = 0
@@ -48,6 +50,7 @@ class RunProgress(NamedTuple):
     total_samples: int = 0
     own_samples: int = 0
     has_own_schedule: bool = False
+    paced_step: int = 0
 
     def since_branch(self) -> RunProgress:
         """Returns the position and the length without the parent's part."""
@@ -72,8 +75,8 @@ class RunProgress(NamedTuple):
 
     @property
     def is_spent(self) -> bool:
-        """Whether the run has a token budget, and has trained it."""
-        return 0 < self.total_tokens <= self.num_tokens
+        """Whether the run has trained its tokens or global steps, so that its last sync is due."""
+        return 0 < self.total_tokens <= self.num_tokens or 0 < self.last_step <= self.paced_step
 
     @property
     def share(self) -> float:

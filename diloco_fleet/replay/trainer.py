@@ -81,7 +81,10 @@ class ShippedTrainee:
         size = min(max(round(wanted), 1), len(inputs))
         self._owed = max(wanted - size, -0.5)
         batch = inputs[:size].to(self._device), targets[:size].to(self._device)
-        progress = self._progress if self._setup.run.total_tokens else None
+        run = self._setup.run
+        progress = self._progress if run.total_tokens else None
+        # No update counts the global steps of a last sync that is put off.
+        global_step = max(global_step, round(self._progress * run.total_global_steps))
         rate = self._schedule.rate_at(self._clock.read(global_step), progress)
         inner_step(self._model, self._optimizer, batch, rate, self._setup.trainer)
         return batch[1].numel()

@@ -726,7 +726,7 @@ class LearnerCallback:
         if not self._has_finished_rounds and self.learner.status.state is not State.DRAINING:
             self._has_finished_rounds = True
             learner = self.learner
-            if learner.settings.epochs or self._sets_length:
+            if learner.settings.epochs or self._sets_length or learner._view.progress.paced_step:
                 learner._meet_at_end(SCRIPT_ENDED)
                 learner._entering_thread = 0  # A second meeting would wait for a later trainer.
             else:

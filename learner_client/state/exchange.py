@@ -89,6 +89,9 @@ class Exchange:
         """Whether a thread of its own brings the updates, so that training can wait for them."""
         self.is_fine_tuning = False
         self._has_own_schedule = False
+        self._scheduled_step = 0
+        """The newest schedule's paced step. Like an update, it takes effect at a boundary."""
+        self._paced_step = 0
         self.prefixes = NO_PREFIXES
         """The wrapper's prefixes, such as ``module.``, under which the run knows the tensors."""
         self.counts = Counts()
@@ -288,11 +291,17 @@ class Exchange:
             self.core.give_back(report)
 
     def on_schedule(
-        self, global_step: int, fragments: tuple[int, ...], *, is_lockstep: bool = False
+        self,
+        global_step: int,
+        fragments: tuple[int, ...],
+        *,
+        is_lockstep: bool = False,
+        paced_step: int = 0,
     ) -> None:
         """Records the synchronizer's schedule of upcoming fragments."""
         with self._lock:
             self.core.due.scheduled(global_step, fragments, is_lockstep=is_lockstep)
+            self._scheduled_step = paced_step
 
     # -- training thread, in this order ----------------------------------------------------
 
@@ -305,11 +314,13 @@ class Exchange:
         with self._lock:
             self.core.count(num_tokens)
             self.trace.stepped()
+            self._follow_pace()
             return self._pending.take(but=self._undecided)
 
     def take_updates(self) -> list[Update]:
         """Takes the pending updates without a step."""
         with self._lock:
+            self._follow_pace()
             return self._pending.take()
 
     def wait_for_updates(self, timeout_s: float) -> None:
@@ -493,13 +504,20 @@ class Exchange:
         # It grows with the rounds in flight, and with those that one step of this learner serves.
         return most_retained(self.grant.settings.overlap, self.core.due.span)
 
+    def _follow_pace(self) -> None:
+        if self._paced_step != self._scheduled_step:
+            self._paced_step = self._scheduled_step
+            self._renew_progress()
+
     def _renew_progress(self) -> None:
         if self.grant is None:
             return
         settings = self.grant.settings
         branch_step, branch_tokens = self.grant.branch_point  # Where it forked from another run.
+        # Only the last round's update may complete the run.
+        reached = min(self._paced_step, settings.total_global_steps - 1)
         self.run_progress = RunProgress(
-            global_step=self.core.global_step,
+            global_step=max(self.core.global_step, reached),
             # With a token budget, this is 0 until the leader ends the run.
             last_step=settings.total_global_steps or self._final_global_step,
             num_tokens=self._run_tokens,
@@ -510,4 +528,5 @@ class Exchange:
             total_samples=self._run_samples[1],
             own_samples=self._run_samples[2],
             has_own_schedule=self._has_own_schedule,
+            paced_step=self._paced_step,
         )

@@ -1,4 +1,4 @@
-"""A learner's wait at a meeting: after a pass of its script, or when the token budget is spent.
+"""A learner's wait at a meeting: after a pass of its script, or when the run's budget is spent.
 
 The training thread has no batch left, so no step boundary will come. It therefore does a boundary's
 work here, again and again: it writes updates, and copies the fragments that have unpushed steps.
@@ -51,13 +51,13 @@ def rest(
         data: carries the learner's place to the leader.
         cross: does the work of a boundary, and serves a snapshot or a peer that restarts.
         is_last: whether the script has ended.
-        offline_s: how long the leader may be unreachable once the script has ended; None for ever.
+        offline_s: how long the leader may be unreachable; None for ever.
 
     Raises:
         DilocoError: the error that ended this learner's training.
     """
     meeting = LAST_MEETING if is_last else data.goals.num_met + 1
-    patience_s = offline_s if is_last and offline_s is not None else math.inf
+    patience_s = math.inf if offline_s is None else offline_s
     may_train = not (is_last or exchange.run_progress.is_spent)
     num_leases = data.status.num_leases
     incarnation = None

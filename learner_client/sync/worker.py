@@ -402,7 +402,10 @@ class Worker:
 
     def _on_schedule(self, schedule: synchronizer_pb2.Schedule, pusher: Pusher) -> None:
         self._exchange.on_schedule(
-            schedule.global_step, tuple(schedule.due_fragments), is_lockstep=schedule.is_lockstep
+            schedule.global_step,
+            tuple(schedule.due_fragments),
+            is_lockstep=schedule.is_lockstep,
+            paced_step=schedule.paced_step,
         )
         if schedule.overwrites:
             self._exchange.distrust_work()

@@ -63,7 +63,7 @@ class LearnerJoined(Event):
     Attributes:
         shard: its index, which is also its data shard.
         records_parts: True if it writes a checkpoint for each snapshot.
-        rests_at_budget: True if it can hold a last sync once ``total_tokens`` are spent.
+        rests_at_budget: True if it can hold a last sync once the run's budget is spent.
         previous: the same process's previous incarnation, if any.
         protocol: the protocol version negotiated with it.
         site: the datacenter that it states to be in; empty if it states none.

@@ -1,4 +1,9 @@
-"""Decides at which global step a run ends. See docs/training-loop.md#a-runs-length."""
+"""Decides at which global step a run ends. See docs/training-loop.md#a-runs-length.
+
+A round merges one fragment, so the last round of each fragment must follow the last inner step. A
+token budget therefore gets further rounds. A length in global steps keeps its number of rounds, and
+its last sync is *put off* instead: the learners first train the steps of those rounds.
+"""
 
 from __future__ import annotations
 
@@ -23,11 +28,13 @@ class RunLength:
     Attributes:
         last_step: the last global step; None if the run has no end, or the end is not known yet.
         num_tokens: the trained tokens when the newest round was published.
+        paced_step: the global step that training has reached while the last sync is put off, or 0.
     """
 
     def __init__(self, settings: RunSettings, global_step: int = 0, num_tokens: int = 0) -> None:
         self.last_step = settings.total_global_steps or None
         self.num_tokens = num_tokens
+        self.paced_step = 0
         self._total_tokens = settings.total_tokens
         self._global_step = global_step
         self._earliest_end = self._latest_end = 0

@@ -125,7 +125,7 @@ class Learner:
         drain: the operator's reason for draining it; empty if there is none. It persists until the
             learner has left, so a process that crashes and restarts is asked again.
         records_parts: True if it writes a checkpoint for each snapshot.
-        rests_at_budget: True if it can hold a last sync once ``total_tokens`` are spent.
+        rests_at_budget: True if it can hold a last sync once the run's budget is spent.
         protocol: negotiated protocol version; 0 until it has joined this leader.
         site: the datacenter that it states to be in; empty if it states none.
     """

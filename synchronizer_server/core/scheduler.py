@@ -16,7 +16,8 @@ A learner with a slow link is pulled early in step 4, for a later round; see `li
 
 A round never gives up its global step, because that would leave a gap in the commits. If it loses
 its quorum in step 3, or accepts too few in step 5, it goes back to step 2 and keeps what it has
-accepted. Only the newest rounds are ever abandoned, when the run ends or the leader drains.
+accepted. Only the newest rounds are ever abandoned, when the run ends, the leader drains, or the
+last sync is put off; see `length`.
 """
 
 from __future__ import annotations
@@ -149,7 +150,7 @@ class Scheduler:
         for round_ in state.rounds:
             if round_.collecting:
                 return "collecting"
-        if now < state.opens_at:
+        if now < state.opens_at and not self._have_all_rested():
             return "pace"
         return None
 
@@ -286,7 +287,10 @@ class Scheduler:
             # A learner was lost in the grace window. Pull only once there is a quorum again.
             round_.move(RoundInput.QUORUM_LOST)
             return True
-        self._ask(round_, self.candidates(round_), now)
+        if self._must_put_off(round_):
+            self._put_off(round_, now)
+        else:
+            self._ask(round_, self.candidates(round_), now)
         return True
 
     def missing_at_start(self, round_: Round) -> int:
@@ -518,6 +522,41 @@ class Scheduler:
         )
         while state.rounds and state.rounds[-1].global_step > last_step:
             state.rounds.pop().move(RoundInput.ABANDON)
+
+    def _must_put_off(self, round_: Round) -> bool:
+        """Whether a round begins the last sync of ``total_global_steps`` while training goes on."""
+        state = self.state
+        return (
+            state.length.paced_step < state.settings.total_global_steps
+            and state.is_in_last_sync(round_.global_step)
+            and state.settings.rests_at_budget
+            and not round_.live  # It has pulled before.
+            and any(x.rests_at_budget for x in state.roster.taking_part())
+        )
+
+    def _put_off(self, round_: Round, now: float) -> None:
+        """Counts the steps that a round would pull as a global step, and reopens it later."""
+        state = self.state
+        length = state.length
+        step = round_.global_step
+        for learner in self.candidates(round_):
+            learner.span.on_put_off(step, is_new_step=learner.fresh)
+            learner.asked_step = learner.local_step
+        state.rounds.pop().move(RoundInput.ABANDON)
+        state.last_opened -= 1
+        length.paced_step = max(length.paced_step + 1, step)
+        if state.progress.is_spent:  # Each learner comes to rest at the end of its step.
+            slowest_s = max(x.step_s or 0.0 for x in state.roster.taking_part())
+            state.opens_at = now + state.pace.push_limit_s(slowest_s)
+        self._send_schedule()
+
+    def _have_all_rested(self) -> bool:
+        """Whether a last sync that was put off has no step left to wait for."""
+        state = self.state
+        if state.length.paced_step != state.last_step:
+            return False
+        awaited = (x for x in state.roster.taking_part() if x.rests_at_budget and x.stepped)
+        return all(x.rest is not None for x in awaited)
 
     def _prolong_last_sync(self, round_: Round) -> None:
         """Adds a round after the last, if a learner that rests at the budget has work for it."""

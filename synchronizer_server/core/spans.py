@@ -119,6 +119,11 @@ class Span:
         stop = global_step + self.copied if is_new_step else self.remaining.stop
         self.remaining = range(global_step + 1, stop)
 
+    def on_put_off(self, global_step: int, *, is_new_step: bool) -> None:
+        """Like `on_pulled`, but the next round has the same global step."""
+        self.on_pulled(global_step, is_new_step=is_new_step)
+        self.remaining = range(global_step, self.remaining.stop - 1)
+
     def end(self) -> None:
         """Lets the last pulled step serve no further round."""
         self.remaining = range(0)

@@ -230,7 +230,11 @@ class CoreState:
     def progress(self) -> RunProgress:
         """The position of the newest published round."""
         return RunProgress(
-            self.committed, self.last_step or 0, self.length.num_tokens, self.settings.total_tokens
+            self.committed,
+            self.last_step or 0,
+            self.length.num_tokens,
+            self.settings.total_tokens,
+            paced_step=self.length.paced_step,
         )
 
     @property

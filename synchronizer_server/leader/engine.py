@@ -367,7 +367,12 @@ class Engine:
         """Sends the fleet's schedule. A slower learner gets a longer one."""
         state = self.core.state
         is_rolling_back = bool(state.roll_backs) or any(x.rolled_back for x in state.rounds)
-        schedule = partial(pb.Schedule, global_step=global_step, overwrites=is_rolling_back)
+        schedule = partial(
+            pb.Schedule,
+            global_step=global_step,
+            overwrites=is_rolling_back,
+            paced_step=state.length.paced_step,
+        )
         usual = pb.ReportResponse(
             schedule=schedule(due_fragments=due, is_lockstep=state.needs_every_learner)
         )

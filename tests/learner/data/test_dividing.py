@@ -154,6 +154,40 @@ def test_the_last_steps_of_a_token_budget_reach_every_fragment(quorum):
     assert 60 <= len(seen) / BATCH_SIZE <= 80
 
 
+@pytest.mark.parametrize(("quorum", "total"), [(1, 9), (2, 9), (2, 3)])
+def test_the_last_steps_of_a_length_in_global_steps_reach_every_fragment(quorum, total):
+    with short_run(2, total_global_steps=total, quorum=quorum) as fleet:
+        sites = run_sites(fleet, *[lambda _: shuffled(rows(0, NUM_SLOTS))] * 2)
+        assert merged(fleet) == {sample for site in sites for sample in site.seen}
+        assert all(torch.equal(torch.stack(list(x.model)), published(fleet)) for x in sites)
+
+
+def train_in_step(learner, model, optimizer, global_steps):
+    """Takes a step for each global step, and waits for it. Returns the progress before each."""
+    shares = []
+    for global_step in global_steps:
+        shares.append(learner.progress)
+        optimizer.zero_grad()
+        sum(weights[global_step] for weights in model).backward()
+        optimizer.step()
+        assert learner.wait_synced(30, global_step=global_step)
+    return shares
+
+
+@pytest.mark.parametrize("num_steps", [6, 5])
+def test_a_loop_sees_every_global_step_and_may_end_within_the_last_sync(num_steps):
+    model = make_model()
+    optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
+    with short_run(1, total_global_steps=6) as fleet:
+        options = {"address": fleet.address, "learner_id": "a", "tokens_per_step": 1}
+        with Learner(model, optimizer, **options) as learner:
+            shares = train_in_step(learner, model, optimizer, range(1, num_steps + 1))
+            assert learner.finished == (num_steps == 6)
+        assert (learner.global_step, learner.finished) == (6, True)
+        assert merged(fleet) == set(range(1, num_steps + 1))
+    assert shares == [step / 6 for step in range(num_steps)]
+
+
 def test_a_drained_site_delivers_all_its_steps_before_it_leaves():
     def drain_after_five(learner):
         def draining(batch):

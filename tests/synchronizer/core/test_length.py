@@ -1,4 +1,4 @@
-"""A run with total_tokens ends when its learners have trained them."""
+"""A run ends when its learners have trained its tokens or its global steps."""
 
 import pytest
 
@@ -115,6 +115,45 @@ def test_a_learner_that_steps_on_cannot_delay_the_end_for_ever():
 
 def test_the_papers_rule_ends_without_a_last_sync():
     assert spent_fleet(recipe="classic").core.state.complete
+
+
+def fleet_of_rounds(*, can_rest=True, **changes):
+    """Two learners, after the step that has reached the last of 60 global steps."""
+    script = Script(settings(num_learners=2, total_global_steps=60, **changes))
+    script.warm("a", "b", steps=20)
+    script.auto = set(ACTIONS)
+    for name in "ab":
+        script.join(name, rests_at_budget=can_rest)
+        script.open(name)
+    while not (script.core.state.complete or script.core.state.progress.is_spent):
+        train(script, "a", "b", steps=1)
+    return script
+
+
+def test_a_last_sync_changes_neither_the_steps_nor_the_rounds_of_a_length_in_global_steps():
+    script = fleet_of_rounds()
+    assert script.steps == fleet_of_rounds(can_rest=False).steps
+    begin = len(script.log)
+    rest(script, "a")
+    script.report("b")  # It had begun this step.
+    assert not only((x for _, x in script.log[begin:]), ef.SendPull)
+    rest(script, "b")
+    pulls = only((x for _, x in script.log[begin:]), ef.SendPull)
+    assert sorted((x.learner_id, x.fragment) for x in pulls) == [
+        (name, fragment) for name in "ab" for fragment in range(script.P)
+    ]
+    assert stop_of(script) == 60
+
+
+def test_a_learner_that_does_not_come_to_rest_delays_the_last_sync_only_briefly():
+    script = fleet_of_rounds()
+    rest(script, "a")
+    script.advance(script.core.state.settings.push_floor_s + 1)
+    assert stop_of(script) == 60
+
+
+def test_the_papers_rule_puts_off_no_round():
+    assert stop_of(fleet_of_rounds(recipe="classic")) == 60
 
 
 @pytest.mark.parametrize(("inherited", "is_finished"), [(399, False), (400, True)])

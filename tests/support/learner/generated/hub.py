@@ -79,7 +79,7 @@ class Hub:
         self._call("restart")
 
     def settle(self, local_step, global_step):
-        """Waits for the report of a step and for a round. Returns the last committed round."""
+        """Waits for the report of a step and for a round. Returns the global step reached."""
         return self._call("settle", local_step, global_step)
 
     def merge_after(self, global_step):
@@ -238,14 +238,18 @@ class _Runs:
 
     async def settle(self, local_step, global_step):
         state = self._engine.core.state
-        if state.last_opened < global_step:
+
+        def reached():
+            return max(state.committed, state.length.paced_step)
+
+        if max(state.last_opened, reached()) < global_step:
             state.opens_at = 0.0
             self._engine.handle(Tick())
         await self._wait(
-            lambda: self._has_reported("a", local_step) and state.committed >= global_step,
+            lambda: self._has_reported("a", local_step) and reached() >= global_step,
             f"round {global_step} after step {local_step}",
         )
-        return state.committed
+        return reached()
 
     async def merge_after(self, global_step):
         state = self._engine.core.state

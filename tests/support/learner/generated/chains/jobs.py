@@ -98,8 +98,7 @@ class Job:
             self._num_missed = self._committed - learner.status.num_updates
         elif (is_due := self._is_round_due()) or is_hit:
             self._committed = self._hub.settle(learner.local_step, self._committed + is_due)
-            num_due = self._committed - self._num_missed
-            wait_for(lambda: learner.status.num_updates >= num_due, "an update", poll_s=0.002)
+            wait_for(lambda: self._has_heard_of_round(learner), "an update", poll_s=0.002)
         if not is_hit:
             return
         name, self._interruption = self._interruption.signal, None
@@ -107,6 +106,11 @@ class Job:
         os.kill(os.getpid(), signal.Signals[name])
         if self.recipe.trainer != "lightning":  # Its own handler has run by now.
             wait_for(lambda: learner.status.detail == "SIGTERM", "the drain", poll_s=0.001)
+
+    def _has_heard_of_round(self, learner):
+        """A round of the last sync may be put off, and then has no update yet."""
+        is_put_off = learner._root.exchange._scheduled_step >= self._committed
+        return is_put_off or learner.status.num_updates >= self._committed - self._num_missed
 
     def _is_round_due(self):
         if self.recipe.length == "rounds":  # The oracle's length counts on this many rounds.
