@@ -26,7 +26,8 @@ _ERRORS_TO_DIFFER: Final = 4.0
 """Standard errors. This test is stricter, because every learner takes it in every period."""
 
 _REMEMBERED_SHORTFALLS: Final = 32
-_MIN_CHANGES: Final = 8
+_FEW_CHANGES: Final = 8
+_MIN_CHANGES: Final = 24
 _MAX_LUCK: Final = 0.08
 """Chance moves a period's cosine by about 0.07 with batches of only 64 tokens. More is a trend."""
 
@@ -230,6 +231,9 @@ class _Shortfalls:
         means = list(self._means)[:-2]
         # Adjacent periods share batches, because the fragments take turns.
         changes = [abs(b - a) for a, b in zip(means, means[2:], strict=False)]
+        # A few changes may all be small by chance, so they are widened, as in Student's t.
+        count = max(len(changes), _FEW_CHANGES)
+        changes = [x * count / (count - 2) for x in changes]
         # Until a leader has seen enough periods, one counts for no more than a single push.
         changes += [fmean(self._scatters)] * (_MIN_CHANGES - len(changes))
         return min(fmean(changes), _MAX_LUCK)

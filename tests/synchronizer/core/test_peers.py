@@ -222,6 +222,17 @@ def test_unlucky_batches_do_not_set_a_healthy_learner_apart(syncs_per_leader):
     assert judge_late_run(240, syncs_per_leader=syncs_per_leader) == []
 
 
+def test_a_calm_start_under_a_new_leader_is_no_measure_of_chance():
+    """The sizes are the soak's: a sync's cosine varies by 0.04, and that of one push by 0.07."""
+    peers = PeerJudge(P, 0.3, VOCABULARY)
+    for own in [0.07, 0.07, 0.08, 0.08] * 3 + [0.01, 0.01]:
+        for scatter in [-0.07, 0.07] * (P // 2):
+            pushes = [Push("0", 12, 768, 1.7, Bearing(1.0, own + scatter, 0.07))]
+            pushes += [Push(x, 12, 768, 1.7, Bearing(1.0, 0.07, 0.07)) for x in "12"]
+            verdicts = peers.observe("012", pushes)
+        assert not any(x.difference for x in verdicts.values())
+
+
 @pytest.mark.parametrize(("luck", "num_syncs"), [(0.01, 2), (0.05, 32)])
 def test_small_gap_is_named_as_soon_as_it_stands_out_from_chance(luck, num_syncs):
     named = judge_late_run(20 + num_syncs, sick_from=20, luck=luck)
