@@ -17,6 +17,8 @@ _WINDOW: Final = 64
 _FEWEST: Final = 8
 _FEWEST_LEARNERS: Final = 2
 _OUTLIER_ROUNDS: Final = 5
+_LONG_FACTOR: Final = 8.0
+"""A site with its own data pushes up to about three times as far as its peers."""
 
 
 class NormScale:
@@ -46,6 +48,32 @@ class NormScale:
 
     def bound(self, fragment: int, num_steps: int) -> float | None:
         """The largest allowed L2 norm after ``num_steps``; None until the bound applies."""
+        scale = self._scale_of(fragment)
+        return None if scale is None else self._factor * math.sqrt(num_steps) * scale
+
+    def find_exceeded(self, fragment: int, norm: float, num_steps: int) -> float | None:
+        """Returns the `bound` if a norm is above it."""
+        return self._find_limit(fragment, norm, self._factor * math.sqrt(num_steps))
+
+    def trust_in(self, fragment: int, norm: float, num_steps: int, sync_interval: int) -> float:
+        """Returns the share of its weight that a push keeps: 1, unless it is far too long.
+
+        In an average, such a push would choose the direction. Its share falls with the square of
+        its length, so that the longer it is, the less it moves the model.
+        """
+        # Beyond one sync, allow for steps that all agree.
+        growth = math.sqrt(num_steps * max(num_steps / sync_interval, 1.0))
+        limit = self._find_limit(fragment, norm, _LONG_FACTOR * growth)
+        return 1.0 if limit is None else (limit / norm) ** 2
+
+    def _find_limit(self, fragment: int, norm: float, factor: float) -> float | None:
+        """Returns a multiple of the scale if a norm is above it. A small norm needs no medians."""
+        least = min(map(itemgetter(1), self._accepted.get(fragment, ())), default=0.0)
+        if norm <= factor * least or (scale := self._scale_of(fragment)) is None:
+            return None
+        return factor * scale if norm > factor * scale else None
+
+    def _scale_of(self, fragment: int) -> float | None:
         accepted = self._accepted.get(fragment, ())
         if len(accepted) < _FEWEST:
             return None
@@ -54,16 +82,7 @@ class NormScale:
             by_learner.setdefault(learner_id, []).append(value)
         if len(by_learner) < _FEWEST_LEARNERS:
             return None
-        scale = statistics.median_high([statistics.median(x) for x in by_learner.values()])
-        return self._factor * scale * math.sqrt(num_steps)
-
-    def find_exceeded(self, fragment: int, norm: float, num_steps: int) -> float | None:
-        """Returns the `bound` if a norm is above it. Skips the medians if the norm is small."""
-        least = min(map(itemgetter(1), self._accepted.get(fragment, ())), default=0.0)
-        if norm <= self._factor * least * math.sqrt(num_steps):
-            return None
-        bound = self.bound(fragment, num_steps)
-        return bound if bound is not None and norm > bound else None
+        return statistics.median_high([statistics.median(x) for x in by_learner.values()])
 
     def observe(self, fragment: int, learner_id: str, norm: float, num_steps: int) -> None:
         """Records the norm of an accepted push. Zero vectors do not affect the scale."""

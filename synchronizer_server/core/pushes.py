@@ -56,7 +56,7 @@ from synchronizer_server.core.records import ContributionRecord
 from synchronizer_server.core.roster import Learner
 from synchronizer_server.core.rounds import Pending, Round
 from synchronizer_server.core.state import CoreState
-from synchronizer_server.core.weights import contribution_weight, weight_of
+from synchronizer_server.core.weights import Weighed, contribution_weight, weight_of
 
 _MAX_ANSWERS: Final = 4096
 _STALLED_STEPS: Final = 4
@@ -222,12 +222,21 @@ class PushHandler:
             self._take_out(round_, key.learner_id, _refused(Reason.NORM_BOUND, message))
             return False
         header = self._clamp_counters(pending.header, sender, now)
+        weighed = self._weigh(header, event.norm)
         if type(event) is PushRelayed:
-            pending.weighed = header, event.norm
+            pending.weighed = weighed
             return False
         # The base check still holds, because only this round can change the fragment.
-        self._accept(round_, sender, header, event.norm, now)
+        self._accept(round_, sender, weighed, now)
         return bool(round_.pending)
+
+    def _weigh(self, header: PushOpened, norm: float) -> Weighed:
+        run = self.state.settings
+        weight = weight_of(header, run.weighting)
+        if run.merge == "rescaled":
+            fragment = header.key.fragment
+            weight *= self.state.scale.trust_in(fragment, norm, header.num_steps, run.sync_interval)
+        return Weighed(header, norm, weight)
 
     def on_sum_staged(self, event: SumStaged, now: float) -> None:
         """Accepts the pushes in a sum, unless one of them has been dropped since it was weighed."""
@@ -238,7 +247,7 @@ class PushHandler:
             # A push that was dropped meanwhile is part of the sum, and cannot be taken out of it.
             if round_ is None or pending is None or pending.weighed is None or sender is None:
                 return
-            pushes.append((round_, sender, *pending.weighed))
+            pushes.append((round_, sender, pending.weighed))
         for push in pushes:
             self._accept(*push, now)
 
@@ -457,14 +466,12 @@ class PushHandler:
         if len(self._answers) > _MAX_ANSWERS:
             self._answers.popitem(last=False)
 
-    def _accept(
-        self, round_: Round, learner: Learner, header: PushOpened, norm: float, now: float
-    ) -> None:
+    def _accept(self, round_: Round, learner: Learner, weighed: Weighed, now: float) -> None:
+        header, norm, weight = weighed
         key = header.key
         state = self.state
         name, incarnation, global_step, fragment = key
         pending = round_.pending.pop(name)
-        weight = weight_of(header, state.settings.weighting)
         if pending.is_early:
             self._on_arrived(round_, name, pending)
             learner.observe_transfer(pending.took_s(now))

@@ -20,6 +20,7 @@ from synchronizer_server.core.data.records import DataRange, DataTotals
 from synchronizer_server.core.effects import RoundSummary
 from synchronizer_server.core.events import PushOpened, PushStaged
 from synchronizer_server.core.records import ContributionRecord, DropRecord
+from synchronizer_server.core.weights import Weighed
 
 
 class RoundState(StrEnum):
@@ -100,7 +101,7 @@ class Pending:
         limit_s: the adaptive time limit, seconds; see `push_deadlines` for what extends it.
         late_at: the push is not dropped before this time.
         header: the push's header, once it has arrived.
-        weighed: its header with clamped counters, and its norm, once a relay has validated it.
+        weighed: the push, once a relay has validated it.
         staged_bytes: bytes received.
         was_preparing: True if the learner reported that it was working on the push.
         progressed_at: time of the last progress; None before any.
@@ -119,7 +120,7 @@ class Pending:
     limit_s: float
     late_at: float
     header: PushOpened | None = None
-    weighed: tuple[PushOpened, float] | None = None
+    weighed: Weighed | None = None
     staged_bytes: int = 0
     was_preparing: bool = False
     progressed_at: float | None = None

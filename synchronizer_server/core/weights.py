@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from functools import lru_cache
-from typing import Final
+from typing import Final, NamedTuple
 
 from decoupled_diloco.errors import DilocoError, Reason
 from synchronizer_server.core.events import PushOpened
@@ -17,6 +17,14 @@ MAX_STEPS: Final = 2**31
 
 FRESH_SYNCS: Final = 4
 """For so many syncs, work that misses its rounds loses nothing."""
+
+
+class Weighed(NamedTuple):
+    """A valid push: its header with clamped counters, its L2 norm, and its weight in the merge."""
+
+    header: PushOpened
+    norm: float
+    weight: float
 
 
 def weight_of(push: PushOpened, weighting: str) -> float:

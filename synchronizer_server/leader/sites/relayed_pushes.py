@@ -24,7 +24,6 @@ from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core import effects as fx
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.rounds import Pending
-from synchronizer_server.core.weights import weight_of
 from synchronizer_server.fragments.pending_pushes import PendingPush
 from synchronizer_server.fragments.staging import decode_payload
 from synchronizer_server.leader.engine import Engine
@@ -232,9 +231,8 @@ class _Sum:
             incarnation=Incarnation(engine.core.state.term, serial),
         )
         self._ranges = RangedPush(self._key, first.ranges, batch.carriers)
-        headers = [_pending(engine, x).weighed for x in pushes]
-        rule = engine.deps.settings.weighting
-        weights = [weight_of(x[0], rule) for x in headers if x]
+        weighed = [_pending(engine, x).weighed for x in pushes]
+        weights = [x.weight for x in weighed if x]
         norms = [x.transfer.norms for x in pushes if x.transfer.norms is not None]
         self._summands = Summands.of(weights, norms)
         self._patience_s = _patience_s(engine, pushes[0])

@@ -74,9 +74,19 @@ def test_zero_vector_does_not_affect_the_scale():
     assert scale.bound(0, 1) == FACTOR
 
 
-def warm(norm: float = 1.0) -> Script:
+@pytest.mark.parametrize(
+    ("norm", "num_steps", "share"),
+    [(16.0, 4, 1.0), (32.0, 4, 0.25), (16.0, 1, 0.25), (400.0, 100, 1.0), (800.0, 100, 0.25)],
+)
+def test_a_push_loses_weight_beyond_eight_times_the_usual_length(norm, num_steps, share):
+    scale = filled({"a": [2.0] * 4, "b": [2.0] * 4}, num_steps=4)
+    assert scale.trust_in(0, norm, num_steps, sync_interval=4) == share
+    assert scale.trust_in(1, norm, num_steps, sync_interval=4) == 1.0, "no scale is known yet"
+
+
+def warm(norm: float = 1.0, **changes: object) -> Script:
     """Three learners whose contributions have a norm, until the scale of every fragment acts."""
-    s = Script(settings(norm_bound_factor=FACTOR)).warm("a", "b", "c")
+    s = Script(settings(norm_bound_factor=FACTOR, **changes)).warm("a", "b", "c")
     s.auto = {"merge", "persist"}
     for _ in range(4 * s.P):
         s.report("a", "b", "c")
@@ -101,6 +111,15 @@ def test_a_norm_far_above_the_usual_is_refused_with_both_numbers_and_moves_nothi
     assert answers(s.push("c", norm=1.0)) == ["c accepted"]
     after = s.core.state.scale.bound(fragment, 1)
     assert after == before, "one long outer gradient among many does not move a median"
+
+
+@pytest.mark.parametrize(("merge", "share"), [("rescaled", 1 / 16), ("rda", 1.0)])
+def test_a_very_long_push_does_not_choose_the_direction_of_an_average(merge, share):
+    s = warm(merge=merge)
+    s.report("a", "b", "c")
+    (usual,) = only(s.push("a", norm=1.0), ef.AcceptPush)
+    (long,) = only(s.push("b", norm=32.0), ef.AcceptPush)
+    assert long.weight == pytest.approx(share * usual.weight)
 
 
 def test_the_norm_that_is_usual_depends_on_the_steps_behind_it():
