@@ -78,7 +78,8 @@ class Mutant:
 
 MUTANTS = (
     Mutant("freshness_is_not_consumed", "scheduler",
-           "            learner.asked_step = learner.local_step\n", ""),
+           "learner.asked_step = learner.local_step\n            if learner.rest",
+           "if learner.rest"),
     Mutant("a_span_never_runs_out", "spans", " if is_new_step else self.remaining.stop", ""),
     Mutant("spans_alone_start_a_round", "scheduler",
            "any(x.fresh or x.rest for x in candidates)",

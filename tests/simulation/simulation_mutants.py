@@ -188,7 +188,8 @@ DISK = f"{SERVER}.store.disk"
 ELECTION, MEMORY_LEASE = f"{CORE}.election", "tests.simulation.harness.memory_lease"
 UNSHARDED_MUTANTS = (
     Mutant("a_report_is_consumed_twice", f"{CORE}.scheduler",
-           "            learner.asked_step = learner.local_step\n", ""),
+           "learner.asked_step = learner.local_step\n            if learner.rest",
+           "if learner.rest"),
     Mutant("rda_points_backwards", f"{SERVER}.merge.accumulate",
            "ratio(factor * self._norms", "ratio(-factor * self._norms"),
     Mutant("rda_ignores_the_weights_of_directions", f"{SERVER}.merge.accumulate",
