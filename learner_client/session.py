@@ -40,6 +40,7 @@ from learner_client.sync.buffer_sync import Fetched
 from learner_client.sync.carrier import DividedModel
 from learner_client.sync.local import LocalRun
 from learner_client.sync.worker import Worker
+from learner_client.transport.runtime import Runtime
 from learner_client.wiring import Components, ProcessState
 
 __all__ = ["CLOSE_S", "ProcessState", "Session", "View"]
@@ -111,6 +112,7 @@ class Session:
         self._monitor = components.monitor
         self._join_timeout_s = options.join_timeout_s
         self._last_sync_s = _LAST_SYNC_SHARE * options.client.stop_timeout_s
+        self._clock = (options._runtime or Runtime()).step_clock
         self._tokens = TokenEstimate()
         self._meter = meter
         self._process = process
@@ -181,7 +183,7 @@ class Session:
         is_open = self.grant.settings.recipe == AUTO_RECIPE and not self.grant.global_step
         if is_open and self._is_pretrained():
             self.exchange.claim_fine_tuning()
-        self._stepped_at = time.perf_counter()
+        self._stepped_at = self._clock()
         self._is_training = True
         self._monitor.journal.on_join(self.exchange)
 
@@ -206,7 +208,7 @@ class Session:
     ) -> None:
         """Ends an inner step: counts it, applies updates, copies the due fragments and reports."""
         worker = self._running()
-        began = time.perf_counter()
+        began = self._clock()
         if num_tokens < 0:
             raise UsageError(Reason.CONFIG_INVALID, f"num_tokens is {num_tokens}; at least 0")
         if self.exchange.connection.failure is not None:
@@ -243,7 +245,7 @@ class Session:
     def _report(
         self, num_tokens: int, loss: float | None, progress: LeaseProgress, began: float
     ) -> None:
-        now = time.perf_counter()
+        now = self._clock()
         loop_s = now - self._stepped_at
         self._stepped_at = now
         self.exchange.report(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from typing import TypeVar
@@ -24,6 +25,7 @@ class Runtime:
         sleep: waits for a number of seconds, for example between retries.
         rng: the source of jitter and request ids.
         clock: returns monotonic seconds, consistent with ``sleep``.
+        step_clock: returns the seconds that time the inner steps, on the training thread.
         has_time: False disables heartbeats and timeouts.
         has_threads: False runs tensor work in the event loop itself.
     """
@@ -31,6 +33,7 @@ class Runtime:
     sleep: Callable[[float], Awaitable[None]] = asyncio.sleep
     rng: random.Random = field(default_factory=random.SystemRandom)
     clock: Callable[[], float] = _loop_time
+    step_clock: Callable[[], float] = time.perf_counter
     has_time: bool = True
     has_threads: bool = True
 

@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import functools
+import itertools
 import os
 import subprocess
 import sys
+import time
+from typing import Any
 
 import pytest
 
+from learner_client.state.exchange import Exchange
 from tests.simulation.harness.faults import Profile
 from tests.simulation.harness.run import profile_of, run_seed
 from tests.simulation.simulation_mutants import CAUGHT_BY
@@ -47,6 +51,23 @@ def test_the_command_repeats_a_seed_exactly_in_another_process(
         str(outcome_of(seed, has_shards=has_shards)) for seed in seeds
     ]
     assert result.stderr == ""
+
+
+def test_a_seed_does_not_depend_on_the_speed_of_the_machine(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    expected = outcome_of(0, has_shards=False)
+    overheads_s = set()
+    report = Exchange.report
+
+    def note_overhead(exchange: Exchange, **step: Any) -> None:
+        overheads_s.add(step["overhead_s"])
+        report(exchange, **step)
+
+    monkeypatch.setattr(Exchange, "report", note_overhead)
+    monkeypatch.setattr(time, "perf_counter", itertools.count(step=3.0).__next__)
+    assert run_seed(0) == expected
+    assert overheads_s == {0.0}, "no virtual time passes within a step's boundary"
 
 
 @pytest.mark.release

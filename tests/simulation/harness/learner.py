@@ -155,7 +155,9 @@ class SimulatedLearner(Process):
             join_timeout_s=None,
             _environ={"DILOCO_SITE": self.site} if self.site else None,
             _connect=lambda address: _Transport(self, address),
-            _runtime=Runtime(rng=self._rng, has_threads=False),
+            _runtime=Runtime(
+                rng=self._rng, step_clock=lambda: self.scheduler.now, has_threads=False
+            ),
             **options,
         )
 
