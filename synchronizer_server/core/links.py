@@ -6,7 +6,8 @@ it *early* instead, for a later round of the same fragment, which is far enough 
 to arrive. Such a link carries one push at a time, and every fragment once before any comes again.
 
 A slow link that has recently kept up is *congested*, and any other slow link is *always slow*.
-If many of the learners have always slow links, rounds wait for them, and so merge the whole fleet.
+Under ``classic``, a spared learner loses most of its work. If many of the learners have always slow
+links, rounds of that recipe therefore wait for them.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from synchronizer_server.core.roster import Learner, Roster
 from synchronizer_server.core.rounds import Pending, Round
 
 _SHARE_TO_WAIT_FOR: Final = 0.25
-"""If at least this share of the learners is always slow, rounds wait for them as usual."""
+"""If at least this share of the learners is always slow, rounds of ``classic`` wait for them."""
 
 _PUSHES_TO_JUDGE: Final = 2
 _PUSHES_TO_KEEP_UP: Final = 8
@@ -84,9 +85,10 @@ class SlowLinks:
         """
         learners = self._roster.taking_part()
         slow = {x.learner_id for x in learners if x.rest is None} & self.slow
-        always_slow = {x for x in slow if self._is_worth_waiting_for(self._links[x], now)}
-        if len(always_slow) >= _SHARE_TO_WAIT_FOR * len(learners):
-            slow -= always_slow
+        if not self._pace.settings.keeps_delayed_steps:
+            always_slow = {x for x in slow if self._is_worth_waiting_for(self._links[x], now)}
+            if len(always_slow) >= _SHARE_TO_WAIT_FOR * len(learners):
+                slow -= always_slow
         return slow if len(learners) - len(slow) >= quorum else set()
 
     def plan_early(
@@ -124,7 +126,7 @@ class SlowLinks:
         """Returns the ids of the learners that usually keep up, but now push or update late."""
         on_time_s = self.on_time_s
         round_s = self._pace.opening_interval_s()
-        late = {k for r in rounds for k, x in r.pending.items() if x.took_s(now) > on_time_s}
+        late = {k for r in rounds for k, x in r.pending.items() if x.path_s(now) > on_time_s}
 
         def lacks_updates(learner: Learner) -> bool:
             if not learner.known_global_steps or learner.reported_at is None:
@@ -147,7 +149,7 @@ class SlowLinks:
         self, round_: Round, learner_id: str, pending: Pending, now: float, *, is_needed: bool
     ) -> None:
         """Records an accepted push that is not early. One that the quorum needed is on time."""
-        took_s = pending.took_s(now)
+        took_s = pending.path_s(now)
         is_on_time = is_needed or took_s <= self._pace.on_time_s(round_.on_time_s)
         if is_needed or (is_on_time and learner_id not in self.slow):  # or they excuse each other
             round_.on_time_s = max(round_.on_time_s, took_s)
@@ -159,7 +161,7 @@ class SlowLinks:
         served.add(round_.fragment)
         if len(served) == self._pace.num_fragments:
             served.clear()
-        took_s = pending.took_s(now)
+        took_s = pending.path_s(now)
         self._judge(learner_id, _MARGIN * took_s, now, is_on_time=took_s <= self.on_time_s)
 
     def on_late(self, learner_id: str, pending: Pending, now: float) -> None:
@@ -169,7 +171,7 @@ class SlowLinks:
         """
         if pending.progressed_at is not None:
             self.slow.add(learner_id)
-            self._judge(learner_id, _GROWTH * pending.took_s(now), now, is_on_time=False)
+            self._judge(learner_id, _GROWTH * pending.path_s(now), now, is_on_time=False)
             self._links[learner_id].is_silent = not (pending.staged_bytes or pending.was_preparing)
 
     def on_full(self, round_: Round) -> None:

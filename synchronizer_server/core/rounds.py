@@ -18,7 +18,7 @@ from decoupled_diloco.errors import Reason
 from decoupled_diloco.values.versions import Incarnation, Version
 from synchronizer_server.core.data.records import DataRange, DataTotals
 from synchronizer_server.core.effects import RoundSummary
-from synchronizer_server.core.events import PushOpened, PushStaged
+from synchronizer_server.core.events import WAIT_FOR_RELAY, PushOpened, PushStaged
 from synchronizer_server.core.records import ContributionRecord, DropRecord
 from synchronizer_server.core.weights import Weighed
 
@@ -109,6 +109,7 @@ class Pending:
         held_for: why the leader makes it wait; empty if it does not.
         held_since: when that wait began.
         held_s: duration of its earlier waits, seconds.
+        relay_s: the part of ``held_s`` for which it waited for its site's relay.
         is_pulled_again: True if this round has dropped the learner before.
         is_early: True if an earlier round has pulled it, because its link is slow.
         has_arrived: True once an early push is complete.
@@ -128,6 +129,7 @@ class Pending:
     held_for: str = ""
     held_since: float = 0.0
     held_s: float = 0.0
+    relay_s: float = 0.0
     is_pulled_again: bool = False
     is_early: bool = False
     has_arrived: bool = False
@@ -142,8 +144,15 @@ class Pending:
         """Seconds since the pull, excluding any time for which the leader held up the push."""
         return (self.held_since if self.held_for else now) - self.asked_at - self.held_s
 
+    def path_s(self, now: float) -> float:
+        """Like `took_s`, but with the waits for a relay, which is a part of its site's path."""
+        is_at_relay = self.held_for == WAIT_FOR_RELAY
+        return self.took_s(now) + self.relay_s + (now - self.held_since if is_at_relay else 0.0)
+
     def hold(self, cause: str, now: float) -> None:
         """Stops the push's clock for a cause, or restarts it if the cause is empty."""
+        if self.held_for == WAIT_FOR_RELAY:
+            self.relay_s += now - self.held_since
         if self.held_for:
             self.held_s += now - self.held_since
             # The learner could not progress during the hold, so its silence starts anew.

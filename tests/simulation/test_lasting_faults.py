@@ -86,9 +86,9 @@ def test_a_standby_replaces_a_leader_that_answers_but_takes_no_push_or_join(faul
     assert (outcome.has_failed_over, outcome.problems) == (True, ()), outcome.end_state
 
 
-@pytest.mark.release
-def test_a_site_is_merged_although_no_byte_of_its_pushes_arrives_within_the_usual_limit():
-    outcome = run_case(Case.parse("plain/1/east-to-leader:slow"))
+@pytest.mark.parametrize("name", ["plain/1/east-to-leader:slow", "relay/1/east-to-relay:slow"])
+def test_a_site_with_a_slow_link_is_merged_and_does_not_set_the_pace(name):
+    outcome = run_case(Case.parse(name))
     assert not outcome.problems, outcome.end_state
 
 

@@ -90,14 +90,23 @@ def test_an_early_push_is_dropped_if_it_is_in_the_way(cause):
 
 
 @pytest.mark.parametrize(("near", "far"), [("abc", "x"), ("ab", "xy"), ("a", "xyz")])
-def test_rounds_wait_if_a_quarter_of_the_fleet_is_always_slow(near, far):
+def test_rounds_keep_their_pace_however_much_of_the_fleet_is_always_slow(near, far):
     site = Site(near, far, 0.6)
+    site.run(10 * SYNC_S)
+    period = site.run(30 * SYNC_S)
+    assert period.pace >= 0.95
+    assert sum(period.shares[name] for name in far) >= 0.6 * STEP_S / 0.6
+
+
+@pytest.mark.parametrize(("near", "far"), [("abc", "x"), ("ab", "xy"), ("a", "xyz")])
+def test_classic_rounds_wait_if_a_quarter_of_the_fleet_is_always_slow(near, far):
+    site = Site(near, far, 0.6, recipe="classic")
     site.run(5 * SYNC_S)
     assert set(site.run(10 * SYNC_S).shares.values()) == {1.0}
 
 
 def test_lasting_congestion_of_much_of_the_fleet_counts_as_always_slow():
-    site = congested("ab", "xy", 0.5)
+    site = congested("ab", "xy", 0.5, recipe="classic")
     site.run(22 * SYNC_S)
     assert set(site.run(5 * SYNC_S).shares.values()) == {1.0}
 

@@ -276,6 +276,9 @@ class _Operator(Process):
             yield f"merging pauses for over {MAX_PAUSE_S:g} s"
         slow = {x for fault in case.faults if fault.harm in SLOWING for x in fault.parties}
         leader = self._leader()
+        is_east_only = all({Party.EAST, Party.RELAY} & {*x.parties} for x in case.faults)
+        if pace < _STEADY_PACE and is_east_only and case.num_sites == 1:
+            yield "a site that the quorum does not need sets the pace"
         if pace < _LEAST_PACE and not slow:
             yield "rounds slow down although nothing is slow"
         if pace < _LEAST_PACE and slow & _HOLDING_BACK and _is_healthy(self._statuses[leader]):
