@@ -15,7 +15,7 @@ from decoupled_diloco.config.loading import cli_errors
 _SECTIONS: Final[Mapping[str, Mapping[str, str]]] = {
     "Everyday commands": {
         "run": "Train a model with a whole fleet on this machine.",
-        "status": "Show the current state of a running fleet.",
+        "status": "Show the current state of a run, or where it stopped.",
         "export": "Write the shared model of a run as safetensors.",
         "report": "Recompute the report of a run from its metrics.",
         "doctor": "Check whether this machine can take part in a fleet, without joining it.",

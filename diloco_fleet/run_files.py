@@ -339,6 +339,12 @@ def _try_lock(descriptor: int, kind: int) -> bool:
     return True
 
 
+def folder_of(run: str | Path) -> Path:
+    """Returns the path that a user has given, or else an existing run of that name in runs/."""
+    is_name = not os.path.exists(run) and os.path.exists(RUNS_FOLDER / run)
+    return RUNS_FOLDER / run if is_name else Path(run)
+
+
 def find_run(runs_folder: Path, *, running: bool) -> RunFiles:
     """Returns the newest run below a folder, by the time its fleet was started.
 
@@ -362,7 +368,7 @@ def find_run(runs_folder: Path, *, running: bool) -> RunFiles:
         kind = "running fleet" if running else "run"
         raise UsageError(
             Reason.RUN_NOT_FOUND,
-            f"no {kind} under {runs_folder.resolve()}; give --run-dir, or start one with "
+            f"no {kind} under {runs_folder.resolve()}; name the run, or start one with "
             "`diloco run`",
         )
     return max(candidates, key=lambda candidate: candidate[0])[1]

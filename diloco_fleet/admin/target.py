@@ -1,29 +1,40 @@
-"""Finds the fleet that a command's options select: on this machine, by address or in a cluster."""
+"""Finds the run that a command names: by its name, folder, address or cluster."""
 
 from __future__ import annotations
 
 import os
 import re
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 import click
 
+from decoupled_diloco.config import spellings
 from decoupled_diloco.config.flags import ADDRESSES
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.security.authority import OPERATOR_ADDRESS, tls_settings
 from decoupled_diloco.security.credentials import Security
+from decoupled_diloco.values.urls import Url, is_url
 from diloco_fleet.admin import compose
 from diloco_fleet.admin.kubernetes.cluster import NAMESPACE
-from diloco_fleet.admin.kubernetes.hub import copy_operator, forward_synchronizers
+from diloco_fleet.admin.kubernetes.hub import copy_operator, forward_synchronizers, known_contexts
 from diloco_fleet.admin.security_options import or_operator, security_of, security_options
-from diloco_fleet.run_files import RUNS_FOLDER, RunFiles, find_run, read_fleet
+from diloco_fleet.run_files import (
+    RUNS_FOLDER,
+    RunFiles,
+    find_run,
+    folder_of,
+    is_running,
+    read_fleet,
+)
 
 F = TypeVar("F", bound=Callable[..., Any])
+
+_STORE: Final = Path("store")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -47,112 +58,157 @@ class Target:
         return re.sub(r"[\d.]+:\d+", lambda found: self.pods.get(found[0], found[0]), text)
 
 
-def target_options(command: F) -> F:
-    """Adds the options that select a fleet by its run directory or address."""
-    run_dir = click.option(
-        "--run-dir",
-        type=click.Path(path_type=Path),
-        help="run directory, or a hub's store [default: the newest running fleet in runs/, or else "
-        "store/, or the Compose project of this folder]",
-    )
-    address = click.option(
-        "--address",
-        type=ADDRESSES,
-        help="comma-separated host:port of the synchronizers, instead of --run-dir",
-    )
-    return run_dir(address(command))
+@dataclass(frozen=True, slots=True)
+class Clusters:
+    """The kubeconfig contexts of a fleet, or none for the current one, and its namespace."""
+
+    contexts: tuple[str, ...]
+    namespace: str
 
 
-def cluster_options(command: F) -> F:
-    """Adds the options that select a fleet on Kubernetes."""
-    context = click.option(
-        "--context",
-        multiple=True,
-        help="kubeconfig context of the hub; repeat it for a standby in another cluster",
+Place = Path | Url | Clusters | str
+"""Where a run is. A string is the comma-separated host:port of its synchronizers."""
+
+RUN_HELP: Final = (
+    "RUN is the name of a run in runs/, a folder, the host:port of its synchronizers, or a "
+    "kubeconfig context. Commas separate the addresses or contexts of one run."
+)
+
+
+def fleet_flags(command: F) -> F:
+    """Adds the options that say what kind of name a run has, and that secure the connection."""
+    options = (
+        click.option("--run-dir", type=click.Path(path_type=Path), help="RUN as a folder"),
+        click.option("--address", type=ADDRESSES, help="RUN as addresses"),
+        click.option("--context", multiple=True, help="RUN as a context; may be repeated"),
+        click.option(
+            "--namespace",
+            help=f"Kubernetes namespace of the fleet; alone, it uses the current context [default: "
+            f"{NAMESPACE}]",
+        ),
     )
-    namespace = click.option(
-        "--namespace",
-        help=f"Kubernetes namespace of the fleet; alone, it uses the current context [default: "
-        f"{NAMESPACE}]",
-    )
-    return context(namespace(command))
+    command = security_options(command)
+    for option in reversed(options):
+        command = option(command)
+    return command
 
 
 def fleet_options(command: F) -> F:
-    """Adds all options that select a fleet and secure the connection to it."""
-    return target_options(cluster_options(security_options(command)))
+    """Adds the argument RUN and the `fleet_flags`."""
+    return click.argument("run", required=False)(fleet_flags(command))
 
 
-def cluster_flag(flags: Mapping[str, Any]) -> str:
-    """Returns the first of the `cluster_options` that is given; empty if none is."""
-    return next((f"--{x}" for x in ("context", "namespace") if flags[x] not in (None, ())), "")
+def named_place(flags: Mapping[str, Any]) -> Place | None:
+    """Returns the place that RUN or one of the `fleet_flags` names, if any does.
+
+    Raises:
+        UsageError: CONFIG_CONFLICT for several; RUN_NOT_FOUND or CONFIG_INVALID for RUN.
+    """
+    run = flags.get("run")
+    namespace = flags.get("namespace")
+    contexts = flags.get("context") or ()
+    in_cluster = Clusters(contexts, namespace or NAMESPACE)
+    places: dict[str, Place | None] = {
+        "RUN": run,
+        "--run-dir": flags.get("run_dir"),
+        "--address": flags.get("address"),
+        "--context": in_cluster if contexts else None,
+    }
+    given = [name for name, place in places.items() if place is not None]
+    if len(given) > 1:
+        raise UsageError(Reason.CONFIG_CONFLICT, f"give {given[0]} or {given[1]}, not both")
+    if not given:
+        return in_cluster if namespace else None
+    place = places[given[0]] if run is None else _place_of(run, in_cluster.namespace)
+    if namespace and not isinstance(place, Clusters):
+        raise UsageError(Reason.CONFIG_CONFLICT, f"give {given[0]} or --namespace, not both")
+    return place
+
+
+def _place_of(run: str, namespace: str) -> Place:
+    if is_url(run):
+        return Url(run)
+    if run and os.path.exists(folder := folder_of(run)):
+        return folder
+    if ":" in run and "/" not in run:
+        return spellings.addresses(run)
+    # Only the kubeconfig is read, so a mistyped name contacts no cluster.
+    if set(contexts := tuple(run.split(","))) <= known_contexts():
+        return Clusters(contexts, namespace)
+    if "/" in run:  # The command says what it expects there.
+        return Path(run)
+    raise UsageError(
+        Reason.RUN_NOT_FOUND,
+        f"there is no run in {run} or {RUNS_FOLDER / run}, and the kubeconfig has no such "
+        "context; give a run's name, its folder, its host:port or its context",
+    )
+
+
+def find_place(flags: Mapping[str, Any], *, may_be_stopped: bool = False) -> Place:
+    """Returns the `named_place`, or else that of the working directory's run.
+
+    That is the newest running fleet in runs/, a hub's store/, the Compose project, or lastly the
+    newest run in runs/ if it ``may_be_stopped``.
+
+    Raises:
+        UsageError: as `named_place`; RUN_NOT_FOUND.
+    """
+    if (named := named_place(flags)) is not None:
+        return named
+    with suppress(UsageError):
+        return find_run(RUNS_FOLDER, running=True).root
+    if os.access(_STORE / OPERATOR_ADDRESS, os.R_OK):
+        return _STORE
+    containers = compose.synchronizers_of(compose.project_here())
+    return ",".join(containers) or find_run(RUNS_FOLDER, running=not may_be_stopped).root
 
 
 @contextmanager
-def open_target(flags: Mapping[str, Any]) -> Iterator[Target]:
-    """Yields the fleet that the options of `fleet_options` select.
+def open_target(flags: Mapping[str, Any], place: Place | None = None) -> Iterator[Target]:
+    """Yields the running fleet at a place, by default that of `find_place`.
 
     Raises:
-        UsageError: as `fleet_address`, `security_of` and `open_in_cluster`.
+        UsageError: as `find_place`, `security_of` and `forward_synchronizers`.
+        DilocoError: UNAVAILABLE for a run directory whose fleet has ended.
     """
-    address = flags["address"]
-    _refuse_several(flags["run_dir"], address, cluster_flag(flags))
-    if cluster_flag(flags):
-        with open_in_cluster(flags) as target:
-            yield target
-        return
-    if address is None and (listed := _own_hub(flags["run_dir"])):
-        security = security_of({**flags, **tls_settings(listed.parent)}, is_run_dir=False)
-        yield Target(address=listed.read_text(errors="replace"), security=security)
-        return
-    if containers := _in_compose(flags["run_dir"], address):
-        fetch = partial(compose.copy_operator, next(iter(containers.values())))
-        with or_operator(security_of(flags, is_run_dir=False), fetch) as security:
-            yield Target(address=address or ",".join(containers), security=security)
-        return
-    security = security_of(flags, is_run_dir=address is None)
-    if address is not None:
-        yield Target(address=address, security=security)
-    else:
-        files = _find_files(flags["run_dir"])
-        yield Target(address=read_fleet(files.fleet).address, security=security, files=files)
+    match place or find_place(flags):
+        case Url() as url:
+            raise UsageError(Reason.CONFIG_INVALID, f"{url} is no running fleet; give its address")
+        case Clusters() as clusters:
+            with _open_in_clusters(clusters, security_of(flags, is_run_dir=False)) as target:
+                yield target
+        case str(address):
+            with _secure(address, security_of(flags, is_run_dir=False)) as security:
+                yield Target(address=address, security=security)
+        case Path() as store if os.access(listed := store / OPERATOR_ADDRESS, os.R_OK):
+            security = security_of({**flags, **tls_settings(listed.parent)}, is_run_dir=False)
+            yield Target(address=listed.read_text(errors="replace"), security=security)
+        case Path() as root:
+            security = security_of(flags, is_run_dir=True)
+            files = RunFiles(root)
+            fleet = read_fleet(files.fleet)
+            if fleet.state == "ended" and not is_running(files):  # Its ports may be another's now.
+                why = f"the fleet at {fleet.address} has ended; `diloco run --resume` continues it"
+                raise DilocoError(Reason.UNAVAILABLE, why)
+            yield Target(address=fleet.address, security=security, files=files)
 
 
-def _own_hub(run_dir: Path | None) -> Path | None:
-    """Returns the operator's file of addresses, if the options mean the store of a hub."""
-    if run_dir is None:
-        with suppress(UsageError):
-            run_dir = _find_files(None).root
-    path = (run_dir or Path("store")) / OPERATOR_ADDRESS
-    return path if os.access(path, os.R_OK) else None
-
-
-def _in_compose(run_dir: Path | None, address: str | None) -> dict[str, str]:
-    """Returns the synchronizers of this folder's Compose project, if the options mean those."""
-    if address is not None:
-        named = set(address.replace("localhost:", "127.0.0.1:").split(","))
-        is_local = all(x.startswith("127.0.0.1:") for x in named)
-        found = compose.synchronizers_of(compose.project_here()) if is_local else {}
-        return found if named & found.keys() else {}
-    try:
-        _find_files(run_dir)
-    except UsageError:
-        return compose.synchronizers_of(compose.project_here())
-    return {}
+def _secure(address: str, given: Security) -> AbstractContextManager[Security]:
+    """Adds the operator's certificate if the address is that of this folder's Compose project."""
+    named = set(address.replace("localhost:", "127.0.0.1:").split(","))
+    is_local = all(x.startswith("127.0.0.1:") for x in named)
+    containers = compose.synchronizers_of(compose.project_here()) if is_local else {}
+    if not named & containers.keys():
+        return nullcontext(given)
+    return or_operator(given, partial(compose.copy_operator, next(iter(containers.values()))))
 
 
 @contextmanager
-def open_in_cluster(flags: Mapping[str, Any]) -> Iterator[Target]:
-    """Yields the fleet that `cluster_options` select. Errors in the block get its pods' names.
-
-    Raises:
-        UsageError: as `security_of` and `forward_synchronizers`.
-    """
-    security = security_of(flags, is_run_dir=False)
+def _open_in_clusters(clusters: Clusters, security: Security) -> Iterator[Target]:
+    """Forwards ports to the synchronizers. Errors in the block get the names of their pods."""
     warn = partial(click.echo, err=True)
-    namespace = flags["namespace"] or NAMESPACE
     with ExitStack() as stack:
-        pods, hubs = forward_synchronizers(stack, namespace, flags["context"], warn)
+        pods, hubs = forward_synchronizers(stack, clusters.namespace, clusters.contexts, warn)
         security = stack.enter_context(or_operator(security, partial(copy_operator, hubs, warn)))
         target = Target(address=",".join(pods), security=security, pods=pods)
         try:
@@ -161,23 +217,3 @@ def open_in_cluster(flags: Mapping[str, Any]) -> Iterator[Target]:
             error.message = target.named(error.message)
             error.args = tuple(map(target.named, error.args))
             raise
-
-
-def fleet_address(run_dir: Path | None, address: str | None) -> str:
-    """Returns the comma-separated synchronizer addresses that `target_options` select.
-
-    Raises:
-        UsageError: CONFIG_CONFLICT where both are given, RUN_NOT_FOUND where no fleet is found.
-    """
-    _refuse_several(run_dir, address)
-    return address or read_fleet(_find_files(run_dir).fleet).address
-
-
-def _refuse_several(run_dir: Path | None, address: str | None, cluster: str = "") -> None:
-    given = [x for x in (run_dir and "--run-dir", address and "--address", cluster) if x]
-    if len(given) > 1:
-        raise UsageError(Reason.CONFIG_CONFLICT, f"give {given[0]} or {given[1]}, not both")
-
-
-def _find_files(run_dir: Path | None) -> RunFiles:
-    return RunFiles(run_dir) if run_dir else find_run(RUNS_FOLDER, running=True)

@@ -21,12 +21,12 @@ from decoupled_diloco.errors import EXIT_OK, Reason, UsageError
 from decoupled_diloco.security.identity import Role
 from decoupled_diloco.settings import RunSettings
 from diloco_fleet.admin.security_options import security_of, security_options
-from diloco_fleet.admin.target import fleet_address
+from diloco_fleet.admin.target import named_place
 from diloco_fleet.doctor import machine
 from diloco_fleet.doctor.findings import Finding, IslandCheck, Status, exit_code_of
 from diloco_fleet.doctor.nodes import Nodes, read_nodes
 from diloco_fleet.doctor.transport import check_rdma
-from diloco_fleet.run_files import RUNS_FOLDER, find_run
+from diloco_fleet.run_files import RUNS_FOLDER, RunFiles, find_run, read_fleet
 from learner_client.config.addresses import read_addresses
 
 if TYPE_CHECKING:
@@ -44,6 +44,7 @@ _COLOURS: Final = {Status.OK: "green", Status.WARN: "yellow", Status.FAIL: "red"
 
 
 @click.command()
+@click.argument("run", required=False)
 @click.option(
     "--address",
     type=ADDRESSES,
@@ -104,7 +105,10 @@ _COLOURS: Final = {Status.OK: "green", Status.WARN: "yellow", Status.FAIL: "red"
 def command(
     probe_seconds: float, island: bool, wait_seconds: float, as_json: bool, **flags: object
 ) -> int:
-    """Check whether this machine can take part in a fleet, without joining it."""
+    """Check whether this machine can take part in a fleet, without joining it.
+
+    RUN is the name of a run in runs/, its folder, or the host:port of its synchronizers.
+    """
     # Imported late here and below, so that --help does not import torch.
     from diloco_fleet.doctor.examination import examine
 
@@ -136,12 +140,16 @@ def _of_island(nodes: Nodes, device: str, wait_s: float) -> list[Finding]:
 def _candidate(flags: dict[str, Any]) -> Candidate:
     from diloco_fleet.doctor.examination import Candidate
 
-    address = flags["address"]
+    place = named_place({"run": flags["run"]})
+    if not isinstance(place, Path | str | None):
+        raise UsageError(Reason.CONFIG_INVALID, "give the host:port that your learner connects to")
+    address = None if isinstance(place, Path) else place or flags["address"]
     role = Role.SYNCHRONIZER if flags["role"] == _SHARD else Role(flags["role"])
-    run_dir = flags["run_dir"] or (Path() if address else _running_fleet())
+    run_dir = place if isinstance(place, Path) else flags["run_dir"]
+    run_dir = run_dir or (Path() if address else _running_fleet())
     learner = _learner_footprint(flags["device"]) if role is Role.LEARNER else None
     return Candidate(
-        addresses=read_addresses(address or fleet_address(run_dir, None)),
+        addresses=read_addresses(address or read_fleet(RunFiles(run_dir).fleet).address),
         security=partial(security_of, flags, is_run_dir=not address),
         run_dir=run_dir,
         role=role,

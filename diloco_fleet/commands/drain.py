@@ -5,10 +5,10 @@ from __future__ import annotations
 import click
 
 from diloco_fleet.admin.operator_client import open_operator
-from diloco_fleet.admin.target import fleet_options
+from diloco_fleet.admin.target import RUN_HELP, fleet_options
 
 
-@click.command()
+@click.command(epilog=RUN_HELP)
 @click.argument("learner")
 @click.option("--reason", default="", help="reason to write to the learner's log")
 @fleet_options

@@ -14,11 +14,9 @@ import click
 
 from decoupled_diloco.config.flags import SecondsRange
 from decoupled_diloco.errors import Reason, UsageError
-from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.storage import objects
-from decoupled_diloco.values.urls import Url, is_url, path_or_url
-from diloco_fleet.admin.security_options import security_of, security_options
-from diloco_fleet.admin.target import cluster_flag, cluster_options, open_in_cluster
+from decoupled_diloco.values.urls import Url, path_or_url
+from diloco_fleet.admin.target import RUN_HELP, find_place, fleet_options, open_target
 from diloco_fleet.run_files import RunFiles
 
 if TYPE_CHECKING:
@@ -89,8 +87,7 @@ def _report(model: PublishedModel, export: Export, out: Path | Url) -> None:
         click.echo(note, err=True)
 
 
-@click.command()
-@click.argument("source", required=False)
+@click.command(epilog=RUN_HELP)
 @click.option(
     "--out",
     "target",
@@ -126,11 +123,9 @@ def _report(model: PublishedModel, export: Export, out: Path | Url) -> None:
     show_default=True,
     help="how long to retry an address that fails, in seconds",
 )
-@cluster_options
-@security_options
+@fleet_options
 def command(
     *,
-    source: str | None,
     target: str,
     names: Names,
     dtype: str,
@@ -140,9 +135,7 @@ def command(
 ) -> None:
     """Write the shared model of a run as safetensors.
 
-    SOURCE is a run directory, a store, a snapshot, a folder or URL of snapshots, or the host:port
-    of a running synchronizer (several separated by commas). For a fleet on Kubernetes, give
-    --context or --namespace instead, and the model is downloaded to this machine.
+    RUN may also be a store, a snapshot, or a folder or URL of snapshots.
 
     The run is not disturbed, and the model's code is not needed. Tensors have the names of the
     model's state_dict(), with persistent buffers. A PEFT model also gives an adapter. A model of
@@ -150,37 +143,30 @@ def command(
     and tokenizer. An earlier export of the same run is replaced, and a directory with another
     model is refused.
     """
-    if (source is None) != bool(cluster_flag(flags)):
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
-            "give either a SOURCE, or --context or --namespace for a fleet on Kubernetes",
-        )
+    place = find_place(flags, may_be_stopped=True)
     max_shard_bytes = _parse_size(max_shard_size)
     out = path_or_url(target)
     if isinstance(out, Url):
         objects.sizes(out)  # Reveals a bad URL or bad credentials before the model is read.
     # Imported late, so that --help does not import torch.
     from learner_client.published.export import write_export
-    from learner_client.published.sources import is_address, open_published
+    from learner_client.published.sources import open_published
 
     scratch = out if isinstance(out, Path) else Path(tempfile.gettempdir())
     with _showing_progress(), ExitStack() as stack:
-        security: Security | None
-        if source is None:
-            hub = stack.enter_context(open_in_cluster(flags))
-            source = hub.address
-            security = hub.security
+        if isinstance(place, Path | Url):
+            opening = open_published(place if isinstance(place, Path) else str(place))
         else:
-            security = security_of(flags, is_run_dir=False) if is_address(source) else None
-        model = stack.enter_context(open_published(source, security, timeout, scratch))
-        is_path = not is_address(source) and not is_url(source)
+            hub = stack.enter_context(open_target(flags, place))
+            opening = open_published(hub.address, hub.security, timeout, scratch)
+        model = stack.enter_context(opening)
         export = write_export(
             model,
             out,
             names=names,
             as_float32=dtype == "float32",
             max_shard_bytes=max_shard_bytes,
-            other_files=_describe_shipped_model(Path(source)) if is_path else None,
+            other_files=_describe_shipped_model(place) if isinstance(place, Path) else None,
         )
     _report(model, export, out)
 

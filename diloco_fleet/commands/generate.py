@@ -10,13 +10,12 @@ from decoupled_diloco.config.flags import INTEGER
 from decoupled_diloco.errors import Reason, UsageError
 from diloco_fleet.local.settings import stored_fleet
 from diloco_fleet.report.writing import sample_text
-from diloco_fleet.run_files import RUNS_FOLDER, RunFiles, find_run
+from diloco_fleet.run_files import RUNS_FOLDER, RunFiles, find_run, folder_of
 
 
 @click.command()
-@click.option(
-    "--run-dir", type=click.Path(path_type=Path), help="run directory [default: the newest]"
-)
+@click.argument("run", required=False)
+@click.option("--run-dir", help="the same as RUN")
 @click.option("--model", type=click.Path(path_type=Path), help="folder of an exported model")
 @click.option("--prompt", default="The ", show_default=True, help="beginning of the text")
 @click.option("--tokens", type=INTEGER, default=200, show_default=True, help="tokens to generate")
@@ -37,7 +36,8 @@ from diloco_fleet.run_files import RUNS_FOLDER, RunFiles, find_run
 @click.option("--seed", type=INTEGER, default=0, show_default=True, help="random seed")
 def command(
     *,
-    run_dir: Path | None,
+    run: str | None,
+    run_dir: str | None,
     model: Path | None,
     prompt: str,
     tokens: int,
@@ -45,11 +45,15 @@ def command(
     top_k: int,
     seed: int,
 ) -> None:
-    """Sample text from the model of a run."""
-    if run_dir is not None and model is not None:
-        raise UsageError(Reason.CONFIG_CONFLICT, "give --run-dir or --model, not both")
+    """Sample text from the model of a run.
+
+    RUN is the name of a run in runs/ or its folder, and by default the newest.
+    """
+    if sum(x is not None for x in (run, run_dir, model)) > 1:
+        raise UsageError(Reason.CONFIG_CONFLICT, "give only one of RUN, --run-dir and --model")
+    run = run or run_dir
     if model is None:
-        files = RunFiles(run_dir) if run_dir else find_run(RUNS_FOLDER, running=False)
+        files = RunFiles(folder_of(run)) if run else find_run(RUNS_FOLDER, running=False)
         model = files.model
         if files.config.is_file() and stored_fleet(files.config).command:
             raise UsageError(

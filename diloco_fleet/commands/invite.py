@@ -18,14 +18,14 @@ from decoupled_diloco.security.codes import DEFAULT_DAYS, code_id, new_code, par
 from decoupled_diloco.v1 import admin_pb2 as pb
 from decoupled_diloco.v1.admin_pb2_grpc import AuthorityServiceStub
 from diloco_fleet.admin.status import Link, unavailable
-from diloco_fleet.admin.target import Target, fleet_options, open_target
+from diloco_fleet.admin.target import RUN_HELP, Target, fleet_options, open_target
 from diloco_fleet.commands.certs import days_option
 from learner_client.config.addresses import read_addresses
 
 T = TypeVar("T")
 
 
-@click.command()
+@click.command(epilog=RUN_HELP)
 @days_option(DEFAULT_DAYS)
 @click.option(
     "--revoke",

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Mapping
 from contextlib import closing
-from typing import Any
 
 import click
 
@@ -14,20 +12,18 @@ from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.v1 import admin_pb2
 from diloco_fleet.admin.operator_client import OperatorClient
-from diloco_fleet.admin.security_options import security_of, security_options
 from diloco_fleet.admin.status import LEADING, StatusClient
-from diloco_fleet.admin.target import fleet_address, target_options
+from diloco_fleet.admin.target import RUN_HELP, fleet_options, open_target
 
 
-@click.command()
+@click.command(epilog=RUN_HELP)
 @click.option("--lost-hub", is_flag=True, help="confirm that the leader will not return")
 @click.option("--yes", is_flag=True, help="do not ask for confirmation")
 @click.option(
     "--timeout", "timeout_s", type=SecondsRange(min=0.0), default=60.0, show_default=True,
     help="seconds to wait for the standby to become the leader",
 )  # fmt: skip
-@target_options
-@security_options
+@fleet_options
 def command(lost_hub: bool, yes: bool, timeout_s: float, **fleet: object) -> None:
     """Make a synchronizer lead that waits for a lost peer or Redis.
 
@@ -53,13 +49,14 @@ def command(lost_hub: bool, yes: bool, timeout_s: float, **fleet: object) -> Non
             "an in-sync standby takes over by itself when the leader fails; if the leader and "
             "Redis are both down or permanently unreachable, run `diloco promote --lost-hub`",
         )
-    security = security_of(fleet, is_run_dir=fleet["address"] is None)
-    address = _standby_of(fleet, security)
-    with OperatorClient(address, security) as client:
-        for line in describe(address, client.preview_promotion()):
-            click.echo(line)
-        _confirm(yes=yes)
-        answer = client.promote(timeout_s=timeout_s, show=_show)
+    with open_target(fleet) as target:
+        standby = _standby_of(target.address, target.security)
+        address = target.named(standby)
+        with OperatorClient(standby, target.security) as client:
+            for line in describe(address, client.preview_promotion()):
+                click.echo(line)
+            _confirm(yes=yes)
+            answer = client.promote(timeout_s=timeout_s, show=_show)
     click.echo(
         f"{address} leads in term {answer.claim.term} from global step {answer.global_step}. "
         "Learners that can reach it switch automatically; see `diloco status`"
@@ -108,14 +105,13 @@ def _show(line: str) -> None:
     click.echo(line, err=True)
 
 
-def _standby_of(fleet: Mapping[str, Any], security: Security) -> str:
+def _standby_of(address: str, security: Security) -> str:
     """Returns the only address given, or else the only standby that answers.
 
     Raises:
         UsageError: CONFIG_CONFLICT if several standbys answer.
         DilocoError: UNAVAILABLE if none answers, HUB_ANSWERS if a leader answers.
     """
-    address = fleet_address(fleet["run_dir"], fleet["address"])
     if "," not in address:
         return address
     with closing(StatusClient(address, security)) as client:

@@ -9,16 +9,16 @@ import click
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.v1 import admin_pb2
 from diloco_fleet.admin.operator_client import open_operator
-from diloco_fleet.admin.target import fleet_options
+from diloco_fleet.admin.target import RUN_HELP, fleet_flags
 
 _NUM_SET_ARGUMENTS: Final = 2
 _MAX_DIGITS: Final = 18
 _TOO_MANY: Final = 2**32
 
 
-@click.command()
-@click.argument("what", nargs=-1, metavar="[set K]")
-@fleet_options
+@click.command(epilog=RUN_HELP)
+@click.argument("what", nargs=-1, metavar="[set K] [RUN]")
+@fleet_flags
 def command(what: tuple[str, ...], **fleet: object) -> None:
     """Show or set the minimum quorum of a running fleet.
 
@@ -26,6 +26,9 @@ def command(what: tuple[str, ...], **fleet: object) -> None:
     `diloco quorum set 3` sets K. While fewer than K learners are live, merging pauses and the
     learners keep training. The value survives restarts.
     """
+    if len(what) % 2 and what[-1].lower() != "set" and not what[-1].isdecimal():
+        fleet["run"] = what[-1]
+        what = what[:-1]
     quorum = _wanted(what)
     with open_operator(fleet) as client:
         if quorum is not None:

@@ -15,8 +15,8 @@ from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.rpc.curves import curves_from
 from decoupled_diloco.text import printable
 from decoupled_diloco.values.curves import Curves
-from diloco_fleet.admin.security_options import security_of, security_options
 from diloco_fleet.admin.status import StatusClient
+from diloco_fleet.admin.target import RUN_HELP, find_place, fleet_options, open_target
 from diloco_fleet.local.prepare import existing_run
 from diloco_fleet.report.curves import (
     PLOT,
@@ -29,7 +29,7 @@ from diloco_fleet.report.curves import (
 from diloco_fleet.report.text import summary_lines
 from diloco_fleet.report.trackers import CurveTrackers
 from diloco_fleet.report.writing import make_report
-from diloco_fleet.run_files import RUNS_FOLDER, RunFiles, is_running
+from diloco_fleet.run_files import RunFiles, is_running
 
 _WATCH_S: Final = 5.0
 
@@ -49,8 +49,7 @@ class _Source:
     files: RunFiles | None = None
 
 
-@click.command()
-@click.argument("run")
+@click.command(epilog=RUN_HELP)
 @click.option(
     "--tracker",
     multiple=True,
@@ -58,8 +57,8 @@ class _Source:
     help="also send the curves to tensorboard or wandb; may be repeated",
 )
 @click.option("--watch", is_flag=True, help="keep sending until the run has ended or Ctrl-C")
-@security_options
-def command(run: str, tracker: tuple[str, ...], watch: bool, **flags: object) -> None:
+@fleet_options
+def command(tracker: tuple[str, ...], watch: bool, **flags: object) -> None:
     """Recompute the report of a run from its metrics.
 
     RUN is a run directory or the id of a run in runs/. Writes report.json, report.md and loss.png
@@ -70,7 +69,7 @@ def command(run: str, tracker: tuple[str, ...], watch: bool, **flags: object) ->
     """
     if watch and not tracker:
         raise UsageError(Reason.CONFIG_CONFLICT, "--watch needs --tracker; or use `diloco status`")
-    with _open(str(run), flags) as source:
+    with _open(flags) as source:
         folder = Path() if source.files is None else source.files.root
         with contextlib.closing(CurveTrackers(tracker, folder, source.name)) as trackers:
             if tracker:
@@ -107,16 +106,19 @@ def _send(source: _Source, trackers: CurveTrackers, *, keeps_sending: bool) -> N
 
 
 @contextlib.contextmanager
-def _open(run: str, flags: Mapping[str, object]) -> Iterator[_Source]:
-    path = Path(run)
-    if ":" in run and "/" not in run and not path.exists() and not (RUNS_FOLDER / run).exists():
-        with contextlib.closing(StatusClient(run, security_of(flags, is_run_dir=False))) as client:
+def _open(flags: Mapping[str, object]) -> Iterator[_Source]:
+    path = find_place(flags, may_be_stopped=True)
+    if not isinstance(path, Path):
+        with (
+            open_target(flags, path) as target,
+            contextlib.closing(StatusClient(target.address, target.security)) as client,
+        ):
             yield _Source(name=client.status().run_id, read=lambda: _ask(client))
     elif curve_files(path) and not RunFiles(path).config.is_file():
         name = path.resolve().name
         yield _Source(name=name, read=lambda: (read_curves(curve_files(path)), False))
     else:
-        files = existing_run(path, RUNS_FOLDER / path)
+        files = existing_run(path)
 
         def read() -> tuple[Curves, bool]:
             has_ended = not is_running(files)

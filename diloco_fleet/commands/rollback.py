@@ -7,10 +7,10 @@ import click
 from decoupled_diloco.config.flags import SecondsRange
 from decoupled_diloco.errors import Reason, UsageError
 from diloco_fleet.admin.operator_client import open_operator
-from diloco_fleet.admin.target import fleet_options
+from diloco_fleet.admin.target import RUN_HELP, fleet_options
 
 
-@click.command()
+@click.command(epilog=RUN_HELP)
 @click.argument("fragment", type=click.IntRange(min=0, max=2**32 - 1))
 @click.option("--reason", required=True, help="reason to store in the round record")
 @click.option(

@@ -81,6 +81,7 @@ from diloco_fleet.run_files import (
     FLEET,
     RUNS_FOLDER,
     RunFiles,
+    folder_of,
     hold_run,
     new_run_id,
     refuse_running,
@@ -159,7 +160,7 @@ class _RunCommand(GroupedCommand, TakesCommand, TakesFiles):
     "parent",
     cls=GroupedOption,
     group=Group.SAVING,
-    metavar="RUN_DIR|PATH|URL",
+    metavar="RUN|URL",
     help="begin at --snapshot, or the latest, of another run, which is only read; a run directory "
     "also gives the settings that are not given again",
 )
@@ -213,6 +214,8 @@ def command(
     --resume, a setting that is not given keeps its value.
     """
     source = path_or_url(parent) if parent else None
+    if isinstance(source, Path):
+        source = folder_of(source)
     if source is not None:
         if resume:
             raise UsageError(
@@ -314,7 +317,7 @@ def _resume(
             Reason.CONFIG_INVALID, "--resume needs --name or --run-dir to find the run"
         )
     refuse_on_resume(flags)
-    root = run_dir or RUNS_FOLDER / str(name)
+    root = run_dir or (Path(str(name)) if os.sep in str(name) else RUNS_FOLDER / str(name))
     refuse_running(RunFiles(root))
     files = existing_run(root)
     _keep_command(files, flags)

@@ -12,26 +12,26 @@ from decoupled_diloco.storage.snapshots import SnapshotName
 from decoupled_diloco.values.urls import Url, path_or_url
 from diloco_fleet.admin.operator_client import open_operator
 from diloco_fleet.admin.snapshots import describe_snapshot, wait_for_snapshot
-from diloco_fleet.admin.target import cluster_flag, fleet_options
+from diloco_fleet.admin.target import RUN_HELP, fleet_flags, named_place
 from diloco_fleet.local.restore import list_snapshots, snapshots_in
-from diloco_fleet.run_files import RUNS_FOLDER, RunFiles, find_run
+from diloco_fleet.run_files import RUNS_FOLDER, RunFiles, find_run, folder_of
 
 
-@click.command()
-@click.argument("what", nargs=-1, metavar="[list|delete NAME] [PATH|URL]")
+@click.command(epilog=RUN_HELP)
+@click.argument("what", nargs=-1, metavar="[list|delete NAME] [RUN]")
 @click.option("--wait/--no-wait", default=True, show_default=True, help="wait for completion")
 @click.option(
     "--timeout", "timeout_s", type=SecondsRange(min=0.0), show_default="600 without progress",
     help="seconds to wait for the next round, and again for the learner checkpoints",
 )  # fmt: skip
-@fleet_options
+@fleet_flags
 def command(what: tuple[str, ...], wait: bool, timeout_s: float | None, **fleet: object) -> None:
     """Take a snapshot of a running fleet, or list or delete a run's snapshots.
 
     The snapshot is taken at the next committed round, and every learner saves a checkpoint without
     stopping. If the training is over, it holds the final model. `diloco run --resume --snapshot
     NAME` restores it. `diloco snapshot list` shows the complete snapshots in a run directory, or in
-    the folder of snapshots at PATH or URL. A requested or final snapshot stays until `diloco
+    a folder or URL of snapshots. A requested or final snapshot stays until `diloco
     snapshot delete NAME` removes it.
     """
     match what:
@@ -43,8 +43,8 @@ def command(what: tuple[str, ...], wait: bool, timeout_s: float | None, **fleet:
 
             delete_snapshot(_find_snapshots(where, fleet), SnapshotName.parse(name))
             click.echo(f"snapshot {name} is deleted")
-        case ():
-            _take(fleet, timeout_s, wait=wait)
+        case () | (_,) if what != ("delete",):
+            _take({**fleet, "run": next(iter(what), None)}, timeout_s, wait=wait)
         case _:
             raise UsageError(
                 Reason.CONFIG_INVALID,
@@ -69,12 +69,12 @@ def _show(line: str) -> None:
 def _find_snapshots(where: list[str], fleet: dict[str, object]) -> Path | Url:
     """Returns the folder of snapshots that an argument names, or else that of the run directory."""
     if where:
-        return snapshots_in(path_or_url(where[0]))
-    if fleet["address"] is not None or cluster_flag(fleet):
+        location = path_or_url(where[0])
+        return snapshots_in(folder_of(location) if isinstance(location, Path) else location)
+    place = named_place(fleet) or find_run(RUNS_FOLDER, running=False).root
+    if not isinstance(place, Path):
         raise UsageError(
             Reason.CONFIG_CONFLICT,
-            "this reads a run directory: give --run-dir, or the snapshots' PATH or URL",
+            "this reads files: give the run's name or folder, or the snapshots' PATH or URL",
         )
-    run_dir = fleet["run_dir"]
-    files = RunFiles(run_dir) if isinstance(run_dir, Path) else find_run(RUNS_FOLDER, running=False)
-    return snapshots_in(files.root) if files.config.exists() else files.snapshots
+    return snapshots_in(place) if RunFiles(place).config.exists() else RunFiles(place).snapshots

@@ -1,10 +1,12 @@
-"""``diloco status``: shows the current state of a running fleet."""
+"""``diloco status``: shows the current state of a run."""
 
 from __future__ import annotations
 
 import dataclasses
 import json
 import time
+from collections.abc import Mapping
+from pathlib import Path
 
 import click
 from rich.console import Console
@@ -13,8 +15,16 @@ from decoupled_diloco.errors import CATALOGUE, EXIT_OK, DilocoError, Reason, Usa
 from decoupled_diloco.rpc.plain import to_plain
 from decoupled_diloco.text import printable
 from diloco_fleet.admin.status import Seen, Snapshot, StatusClient, StatusPoller, newest
-from diloco_fleet.admin.target import Target, fleet_options, open_target
-from diloco_fleet.run_files import FleetFile, is_running, read_fleet
+from diloco_fleet.admin.target import (
+    RUN_HELP,
+    Place,
+    Target,
+    find_place,
+    fleet_options,
+    open_target,
+)
+from diloco_fleet.report.completion import find_stop
+from diloco_fleet.run_files import FleetFile, RunFiles, is_running, read_fleet
 from diloco_fleet.view.director import Director
 from diloco_fleet.view.live import process_states, process_table, render
 from diloco_fleet.view.screen import open_screen
@@ -29,15 +39,34 @@ _SILENCE = {
 """Explanation for a synchronizer that does not answer, by the state in ``fleet.json``."""
 
 
-@click.command()
+@click.command(epilog=RUN_HELP)
 @click.option("--json", "as_json", is_flag=True, help="print the full status as one JSON object")
 @click.option("--watch", is_flag=True, help="refresh until the run is complete or Ctrl-C")
 @fleet_options
 def command(as_json: bool, watch: bool, **flags: object) -> int:
-    """Show the current state of a running fleet."""
+    """Show the current state of a run, or where it stopped.
+
+    Without RUN, this and the other commands take the newest running fleet in runs/, a hub's store/,
+    or the Compose project of this folder. The exit code is 75 unless a synchronizer answers.
+    """
     if watch and as_json:
         raise UsageError(Reason.CONFIG_CONFLICT, "give --watch or --json, not both")
-    with open_target(flags) as target:
+    place = find_place(flags, may_be_stopped=True)
+    try:
+        return _show(place, flags, as_json=as_json, watch=watch)
+    except DilocoError as error:
+        is_silent = error.reason in (Reason.UNAVAILABLE, Reason.RUN_NOT_FOUND)
+        if not (is_silent and isinstance(place, Path) and (stop := find_stop(RunFiles(place)))):
+            raise
+        if stop.outcome == "unknown" and error.reason is Reason.UNAVAILABLE:
+            click.echo(printable(error.message), err=True)
+    values = {"status": None, "synchronizers": [], "stopped": dataclasses.asdict(stop)}
+    click.echo(json.dumps(values, indent=2) if as_json else printable(stop.describe(place)))
+    return CATALOGUE[Reason.UNAVAILABLE].exit_code
+
+
+def _show(place: Place, flags: Mapping[str, object], *, as_json: bool, watch: bool) -> int:
+    with open_target(flags, place) as target:
         seen = _ask(target)
         director = Director(target, lambda: _fleet_file(target))
         if watch:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 import json
-import os
 from pathlib import Path
 from typing import Final
 
@@ -15,7 +14,7 @@ from decoupled_diloco.v1.tape_pb2 import TapeRecord
 from diloco_fleet.replay.lines import line_of, printable
 from diloco_fleet.replay.script import Script, script_of
 from diloco_fleet.replay.stats import stats_of
-from diloco_fleet.run_files import RUNS_FOLDER
+from diloco_fleet.run_files import folder_of
 from synchronizer_server.tape.reader import Tape
 
 _KINDS: Final = ("term", "seed", "round", "note", "trace", "input")
@@ -28,7 +27,7 @@ tape_argument = click.argument(
 
 def open_tape(paths: tuple[Path, ...]) -> Tape:
     """The tape in these files and folders, or of the run with this id; raises as `Tape`."""
-    return Tape(*(next(filter(os.path.exists, (x, RUNS_FOLDER / x)), x) for x in paths))
+    return Tape(*map(folder_of, paths))
 
 
 def warn_of_open_end(script: Script) -> None:

@@ -49,22 +49,17 @@ def new_run(root: Path) -> Iterator[RunFiles]:
         raise
 
 
-def existing_run(*roots: Path) -> RunFiles:
-    """Returns the first of ``roots`` that is a run directory.
+def existing_run(root: Path) -> RunFiles:
+    """Returns a run directory.
 
     Raises:
-        UsageError: RUN_NOT_FOUND if none is.
+        UsageError: RUN_NOT_FOUND if it is none.
     """
-    for root in roots:
-        files = RunFiles(root.resolve())
-        if presence.is_file(files.config):
-            return files
-    raise UsageError(
-        Reason.RUN_NOT_FOUND,
-        f"there is no run in {' or '.join(map(str, dict.fromkeys(roots)))}: config.toml is "
-        "missing; name a run directory",
-        path=roots[0],
-    )
+    files = RunFiles(root.resolve())
+    if not presence.is_file(files.config):
+        why = f"there is no run in {root}: config.toml is missing; name a run directory"
+        raise UsageError(Reason.RUN_NOT_FOUND, why, path=root)
+    return files
 
 
 def with_corpus(files: RunFiles, resolved: Resolved, *, is_only_copy: bool = True) -> Resolved:

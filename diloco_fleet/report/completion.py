@@ -1,14 +1,60 @@
-"""Reads from a run directory whether its run is complete, without starting a synchronizer."""
+"""Reads from a run's files whether it is complete and where it stopped, without a synchronizer."""
 
 from __future__ import annotations
 
 import shlex
 from collections.abc import Sequence
+from dataclasses import dataclass
+from datetime import datetime
+from pathlib import Path
 
+from decoupled_diloco.files import storage_errors
 from decoupled_diloco.settings import RunSettings
+from decoupled_diloco.storage.records import list_records
+from decoupled_diloco.storage.store_format import STORES_OF_A_RUN, group_name
 from diloco_fleet.local.settings import stored_fleet
-from diloco_fleet.report.records import last_round, tokens_at_completion
+from diloco_fleet.report.records import last_outcome, last_round, tokens_at_completion
+from diloco_fleet.report.text import describe_outcome
 from diloco_fleet.run_files import RunFiles
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Stop:
+    """Where a run stands whose synchronizers do not answer.
+
+    Attributes:
+        outcome: as in the report.
+        global_step: that of the newest record in its stores.
+        time: when that was written, as a unix time.
+    """
+
+    outcome: str
+    global_step: int
+    time: float
+
+    def describe(self, folder: Path) -> str:
+        """Returns a line that says so, and what to do next."""
+        name = shlex.quote(str(folder))
+        return (
+            f"{name} {describe_outcome(self.outcome)} at global step {self.global_step:,}, stored "
+            f"on {datetime.fromtimestamp(self.time):%Y-%m-%d at %H:%M}; see `diloco report {name}`"
+        )
+
+
+def find_stop(files: RunFiles) -> Stop | None:
+    """Reads a run directory or a store; None if it has no record.
+
+    Raises:
+        DilocoError: STORAGE_FAILED.
+    """
+    stores = (files.root, *(files.root / name for name in STORES_OF_A_RUN))
+    with storage_errors(files.root, "reading"):
+        records = [x for store in stores for x in list_records(store / group_name(0))]
+        if (newest := max(records, default=None)) is None:
+            return None
+        time = newest.path.stat().st_mtime
+    outcome = last_outcome(files.metrics) or "unknown"
+    return Stop(outcome=outcome, global_step=newest.global_step, time=time)
 
 
 def is_complete(files: RunFiles, run: RunSettings) -> bool:

@@ -465,13 +465,18 @@ def judge_run(report: Report) -> list[str]:
         is_healthy &= is_fine
         verb = "went" if is_fine else "got worse,"
         changes.append(f"The {title} {verb} from {first:.4g} to {last:.4g}.")
-    outcome = _OUTCOMES.get(report.outcome, "has recorded no end, and is")
+    outcome = describe_outcome(report.outcome)
     return [
         f"{'Healthy' if is_healthy else 'Needs attention'}: the run {outcome} at global step "
         f"{report.rounds:,}.",
         *(changes or ["No loss was reported, so this says nothing about the model."]),
         *(concerns or ["No round was lost, and no warning is open."]),
     ]
+
+
+def describe_outcome(outcome: str) -> str:
+    """Returns the words that stand between "the run" and "at global step"."""
+    return _OUTCOMES.get(outcome, "has recorded no end, and is")
 
 
 def _list_losses(report: Report) -> Iterator[tuple[str, float, float, float]]:

@@ -61,7 +61,7 @@ def test_commands_go_to_the_new_leader_after_a_failover(clusters: dict[str, Fake
         assert diloco("drain", "a", *BOTH).exit_code == 0
         assert "snapshot 2.17 has begun" in diloco("snapshot", "--no-wait", *BOTH).output
         assert (len(first.asked), len(second.asked)) == (1, 2)
-        shown = diloco("status", *BOTH).output
+        shown = diloco("status", "hub,site").output
         assert mentions(shown, "synchronizer-0 away", "synchronizer-1 leading")
         assert "127.0.0.1" not in shown
 
@@ -90,8 +90,9 @@ def test_standby_in_another_cluster_is_found_when_the_hub_is_lost(
         ("drain a --context hub --address a:1", ("--address or --context", "not both")),
         ("snapshot --namespace run --run-dir x", ("--run-dir or --namespace", "not both")),
         ("snapshot list --context hub", ("PATH or URL",)),
-        ("export runs/x --context hub --out x", ("either a SOURCE", "--context")),
-        ("export --out x", ("either a SOURCE", "--context")),
+        ("export runs/x --context hub --out x", ("RUN or --context", "not both")),
+        ("status typo", ("runs/typo", "no such context")),
+        ("status hub --namespace run", ("namespace run", "context hub", "no synchronizer")),
     ],
 )
 @pytest.mark.usefixtures("clusters")

@@ -55,7 +55,7 @@ SURFACE = {
     "certs fleet": "--synchronizer --learners --relays --shards --host --redis-host --renew "
     "--run-id --days --dir",
     "certs secrets": "--learners --dir",
-    "promote": "--lost-hub --yes --timeout --run-dir --address " + SECURITY,
+    "promote": "--lost-hub --yes --timeout --run-dir --address " + CLUSTER + SECURITY,
     "chaos list": "",
     "chaos run": "--short --injector --seed --attach --project --out --namespace --context "
     "--partition --address " + SECURITY,
@@ -70,8 +70,10 @@ SURFACE = {
     "tape stats": "--json",
     "replay": """--processes --decisions --until --data --device --preset --batch-size
         --sequence-length --learning-rate --seed""",
-    "export": "--out --dtype --max-shard-size --names --timeout " + CLUSTER + SECURITY,
+    "export": "--out --dtype --max-shard-size --names --timeout --run-dir --address "
+    + CLUSTER
+    + SECURITY,
     "generate": "--run-dir --model --prompt --tokens --temperature --top-k --seed",
-    "report": "--tracker --watch " + SECURITY,
+    "report": "--tracker --watch --run-dir --address " + CLUSTER + SECURITY,
     "version": "",
 }

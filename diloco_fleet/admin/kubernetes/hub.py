@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import subprocess
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack, closing
 from pathlib import Path
@@ -13,6 +14,17 @@ from diloco_fleet.admin.kubernetes.forward import Forward
 
 _RIGHTS: Final = (("list", "pods"), ("get", "pods"), ("create", "pods/portforward"))
 _OPERATOR: Final = "operator-tls"
+
+
+def known_contexts() -> set[str]:
+    """Returns the names of the kubeconfig's contexts; none without kubectl."""
+    command = ("kubectl", "config", "get-contexts", "--output=name")
+    try:
+        return set(
+            subprocess.run(command, capture_output=True, text=True, check=False).stdout.splitlines()
+        )
+    except OSError:
+        return set()
 
 
 def forward_synchronizers(
