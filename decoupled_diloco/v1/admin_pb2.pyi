@@ -448,6 +448,8 @@ class GetStatusResponse(_message.Message):
     CURVES_FIELD_NUMBER: _builtins.int
     HEALTH_FIELD_NUMBER: _builtins.int
     IS_FINE_TUNING_FIELD_NUMBER: _builtins.int
+    COPIED_TO_FIELD_NUMBER: _builtins.int
+    COPIES_PROOF_FIELD_NUMBER: _builtins.int
     run_id: _builtins.str
     """Id of the run."""
     state: _builtins.str
@@ -480,6 +482,8 @@ class GetStatusResponse(_message.Message):
     """
     is_fine_tuning: _builtins.bool
     """True if rounds are not flattened, because the recipe auto has found the run to be a fine-tuning."""
+    copies_proof: _builtins.bytes
+    """Like `proof`, over purpose, nonce of the request and copied_to."""
     @_builtins.property
     def claim(self) -> _types_pb2.LeadershipClaim:
         """Claim of leadership."""
@@ -546,6 +550,10 @@ class GetStatusResponse(_message.Message):
     def health(self) -> Global___RunHealth:
         """Whether the run merges, and why not."""
 
+    @_builtins.property
+    def copied_to(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """From the former leader of record_term: the stores that have every round that it has published."""
+
     def __init__(
         self,
         *,
@@ -579,10 +587,12 @@ class GetStatusResponse(_message.Message):
         curves: Global___Curves | None = ...,
         health: Global___RunHealth | None = ...,
         is_fine_tuning: _builtins.bool = ...,
+        copied_to: _abc.Iterable[_builtins.str] | None = ...,
+        copies_proof: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_seconds_left", b"_seconds_left", "claim", b"claim", "curves", b"curves", "data", b"data", "health", b"health", "pace", b"pace", "passes", b"passes", "replication", b"replication", "seconds_left", b"seconds_left", "snapshot", b"snapshot", "totals", b"totals"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_seconds_left", b"_seconds_left", "claim", b"claim", "curves", b"curves", "data", b"data", "global_step", b"global_step", "health", b"health", "is_fine_tuning", b"is_fine_tuning", "learners", b"learners", "newest_protocol_version", b"newest_protocol_version", "num_tokens", b"num_tokens", "pace", b"pace", "passes", b"passes", "proof", b"proof", "quorum", b"quorum", "record_term", b"record_term", "replication", b"replication", "role", b"role", "rounds", b"rounds", "run_id", b"run_id", "seconds_left", b"seconds_left", "shards", b"shards", "sites", b"sites", "snapshot", b"snapshot", "state", b"state", "total_global_steps", b"total_global_steps", "total_tokens", b"total_tokens", "totals", b"totals", "uptime_seconds", b"uptime_seconds", "versions", b"versions", "waits", b"waits", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_seconds_left", b"_seconds_left", "claim", b"claim", "copied_to", b"copied_to", "copies_proof", b"copies_proof", "curves", b"curves", "data", b"data", "global_step", b"global_step", "health", b"health", "is_fine_tuning", b"is_fine_tuning", "learners", b"learners", "newest_protocol_version", b"newest_protocol_version", "num_tokens", b"num_tokens", "pace", b"pace", "passes", b"passes", "proof", b"proof", "quorum", b"quorum", "record_term", b"record_term", "replication", b"replication", "role", b"role", "rounds", b"rounds", "run_id", b"run_id", "seconds_left", b"seconds_left", "shards", b"shards", "sites", b"sites", "snapshot", b"snapshot", "state", b"state", "total_global_steps", b"total_global_steps", "total_tokens", b"total_tokens", "totals", b"totals", "uptime_seconds", b"uptime_seconds", "versions", b"versions", "waits", b"waits", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__seconds_left: _TypeAlias = _typing.Literal["seconds_left"]  # noqa: Y015
     _WhichOneofArgType__seconds_left: _TypeAlias = _typing.Literal["_seconds_left", b"_seconds_left"]  # noqa: Y015

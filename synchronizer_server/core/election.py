@@ -14,7 +14,7 @@ published round. There are three ways to establish that:
    term there, and the lease store has not restarted since. This is the ordinary failover, which
    needs no peer.
 2. Otherwise it surveys its peers. Every one of them must answer, and none may lead or have more
-   rounds. It then replaces the list by its own store. This is how a hub starts.
+   published rounds. It then replaces the list by its own store. This is how a hub starts.
 3. An operator forces a promotion, and so accepts the loss of whatever its store lacks. The process
    leads without the lease, and deposes any leader of a lower term once the lease store answers. The
    promotion ends when the lease is granted, and a claim of a higher term voids it.
@@ -153,16 +153,17 @@ class Peer:
 
     Attributes:
         address: where it was asked.
-        position: (term, global step) of the newest record in its store. A former leader leaves out
-            a round that it has stored and never published.
+        position: (term, global step) of the newest record in its store.
         standing: how to read that position.
         leads: its claim, if it leads.
+        copied_to: if it has led that record's term, the stores with every round that it published.
     """
 
     address: str
     position: tuple[int, int]
     standing: Standing = Standing.FOLLOWING
     leads: Holder | None = None
+    copied_to: frozenset[str] = frozenset()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -691,6 +692,8 @@ class LeaseCore:
         for peer in peers:
             if peer.leads is not None:
                 return f"{peer.leads.text} at {peer.address}"
+            if self._is_unpublished(peer):
+                continue  # It may have lost a shard, and never lead again.
             # Without the lease store's word against us, a higher term beats a higher step: a
             # restore or a forced promotion has discarded those steps on purpose.
             if peer.position > position or (is_excluded and peer.position[1] > position[1]):
@@ -707,6 +710,13 @@ class LeaseCore:
         answered = {peer.address for peer in peers}
         silent = ", ".join(address for address in self._peers if address not in answered)
         return silent and self._waits_for(f"an answer from {silent}, which may have more rounds")
+
+    def _is_unpublished(self, peer: Peer) -> bool:
+        """Whether a former leader is ahead by one round, which has waited for us in vain."""
+        term, step = self.replica.position
+        is_awaited = self.store_id in peer.copied_to and self.replica.is_intact
+        is_ahead = peer.standing is Standing.FOLLOWING and peer.position == (term, step + 1)
+        return is_awaited and is_ahead
 
     def _waits_for(self, what: str) -> str:
         """Describes a wait that only a peer or an operator can end."""

@@ -171,6 +171,11 @@ class ReplicationCore:
             return ""
         return "begins once Redis confirms the in-sync set"
 
+    @property
+    def copies(self) -> frozenset[str]:
+        """The other stores that certainly have every released round."""
+        return frozenset(self.members if self.mode == "one" else ())
+
     def should_step_down(self, *, lease_held: bool) -> bool:
         """Whether to step down, because the term cannot begin without the lease."""
         return bool(self.why_not_begun) and self.mode == "one" and not lease_held

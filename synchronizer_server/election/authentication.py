@@ -21,6 +21,7 @@ _MIN_KEY_BYTES: Final = 16
 _STANDBY: Final = b"decoupled-diloco replication standby v1"
 _LEADER: Final = b"decoupled-diloco replication leader v1"
 _STATUS: Final = b"decoupled-diloco synchronizer status v1"
+_COPIES: Final = b"decoupled-diloco synchronizer copies v1"
 
 
 def new_nonce() -> bytes:
@@ -81,6 +82,8 @@ def signed_status(
         global_step=status.global_step,
         waits=[wait for wait in status.waits if wait.subject == "leadership"],
         proof=sign(key, _STATUS, *_status_fields(status, nonce)),
+        copied_to=status.copied_to,
+        copies_proof=sign(key, _COPIES, nonce, *status.copied_to),
     )
 
 
@@ -90,6 +93,12 @@ def proves_status(
     """Returns whether a synchronizer of the run signed this status for this nonce."""
     fields = _status_fields(status, nonce)
     return status.run_id == run_id and is_signature(status.proof, key, _STATUS, *fields)
+
+
+def proven_copies(status: admin_pb2.GetStatusResponse, key: bytes, nonce: bytes) -> list[str]:
+    """Returns ``copied_to`` if it is signed. Earlier releases verify a proof without it."""
+    is_signed = is_signature(status.copies_proof, key, _COPIES, nonce, *status.copied_to)
+    return list(status.copied_to) if is_signed else []
 
 
 def _status_fields(

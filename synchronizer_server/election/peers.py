@@ -17,7 +17,7 @@ from decoupled_diloco.security.handshake import Examiner
 from decoupled_diloco.telemetry.logs import ChangeLogger
 from decoupled_diloco.v1 import admin_pb2, admin_pb2_grpc
 from synchronizer_server.core.election import NO_RECORD, Holder, Peer, Standing
-from synchronizer_server.election.authentication import new_nonce, proves_status
+from synchronizer_server.election.authentication import new_nonce, proven_copies, proves_status
 
 logger = logging.getLogger(__name__)
 
@@ -76,9 +76,14 @@ class PeerClient:
             # that term must not be reused.
             if self._on_claim(claim, address if is_leading else "") and is_leading:
                 leads = Holder(term=claim.term, leader_id=claim.leader_id, address=address)
-            position = status.record_term, status.global_step
-            standing = _standing_of(status)
-            peers.append(Peer(address=address, position=position, standing=standing, leads=leads))
+            peer = Peer(
+                address=address,
+                position=(status.record_term, status.global_step),
+                standing=_standing_of(status),
+                leads=leads,
+                copied_to=frozenset(status.copied_to),
+            )
+            peers.append(peer)
         return peers
 
     async def _status(self, address: str) -> admin_pb2.GetStatusResponse | None:
@@ -100,6 +105,7 @@ class PeerClient:
             await channel.close()
         if proves_status(status, self._key, run_id=self._run_id, nonce=nonce):
             self._changes.forget(address)
+            status.copied_to[:] = proven_copies(status, self._key, nonce)
             return status
         self.num_unproven += 1
         self._changes.log(

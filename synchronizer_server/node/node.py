@@ -321,7 +321,8 @@ class Node:
             leadership=election.leadership,
             lease_store=election.lease_store,
             key=election.key,
-            store_id=election.identity.store_id,
+            identity=election.identity,
+            store_runner=self._resources.store_runner,
             runner=election.runner,
             clock=self._resources.clock,
             refusals=self._resources.refusals,
@@ -346,8 +347,6 @@ class Node:
         if engine.deps.replicas is not None:
             engine.deps.replicas.leader.close(close_error)
         await engine.close(close_error)
-        if self._copy is not None and (replicas := engine.deps.replicas) is not None:
-            self._copy.on_term_ended(engine.core.state.term, replicas.core.published)
         if engine.deps.tape is not None:
             engine.deps.tape.close()
         engine.deps.journal.close()

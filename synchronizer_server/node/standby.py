@@ -68,7 +68,6 @@ class StandbyCopy:
         self._following: asyncio.Future[None] | None = None
         self._is_acquiring = False
         self._last_seen_at: float | None = None
-        self._unpublished: tuple[int, int] | None = None
         self.was_in_sync = False
         election.leadership.before_acquire = self._before_acquire
 
@@ -160,10 +159,6 @@ class StandbyCopy:
         self.was_in_sync = True
         self._election.leadership.core.on_replica_changed(is_intact=True)
 
-    def on_term_ended(self, term: int, published: int) -> None:
-        """Records the last global step that our term has published; -1 if it had no seed."""
-        self._unpublished = (term, published + 1) if published >= 0 else None
-
     def hand_over(self) -> Loaded | None:
         """Returns the state from which a term begins; see `Follower.hand_over`."""
         loaded = self._follower.hand_over()
@@ -199,7 +194,6 @@ class StandbyCopy:
         follower = self._follower
         core = self._election.leadership.core
         if follower.streaming:
-            self._unpublished = None  # This leader may publish whatever we hold.
             self._last_seen_at = self._resources.clock()
             self.was_in_sync = follower.in_sync
             self._changes.log("replication", "in sync" if follower.in_sync else "catching up")
@@ -258,10 +252,6 @@ class StandbyCopy:
         claim = leadership.highest_claim
         record = self._follower.record
         term, global_step = self.position
-        if self.position == self._unpublished:
-            # No learner has seen the last round of our term. A peer's survey must not wait for it,
-            # because this process may have lost a shard and never lead again.
-            global_step -= 1
         is_following = leadership.core.role is Role.FOLLOWING
         return pb.GetStatusResponse(
             run_id=self._run.run_id,
@@ -270,6 +260,7 @@ class StandbyCopy:
             role="following",
             global_step=global_step,
             record_term=term,
+            copied_to=sorted(self._election.identity.copies.of_term(term)),
             total_global_steps=self._run.total_global_steps,
             total_tokens=self._run.total_tokens,
             quorum=self._run.quorum,

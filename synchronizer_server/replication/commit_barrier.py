@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.reachability import is_set_within
@@ -25,6 +26,7 @@ class CommitBarrier:
         lease_store: stores the in-sync set.
         clock: monotonic seconds.
         notify: notifies a standby whether it is in sync.
+        keep_copies: durably records which stores have every round that this term has published.
 
     Attributes:
         on_hold: called with the reason and detail of a hold, and with empty strings when it ends.
@@ -39,6 +41,7 @@ class CommitBarrier:
         lease_store: LeaseStore,
         clock: Callable[[], float],
         notify: Callable[[str, bool], None],
+        keep_copies: Callable[[frozenset[str]], Awaitable[None]],
     ) -> None:
         self.core = core
         self._leadership = leadership
@@ -46,6 +49,7 @@ class CommitBarrier:
         self._lease_store = lease_store
         self._clock = clock
         self._notify = notify
+        self._keep_copies = keep_copies
         self.on_hold: Callable[[str, str], object] = lambda *_: None
         self.is_ending: Callable[[], bool] = lambda: False
         self._changed = asyncio.Event()
@@ -116,9 +120,19 @@ class CommitBarrier:
         self._released = future
         self._do(self.core.on_persisted(global_step, lease_held=self._held(), now=self._clock()))
         try:
-            return await future
+            with contextlib.suppress(DilocoError):  # Only a store that leaves must be recorded.
+                await self._keep_copies(self.core.copies)
+            release = await future
         finally:
             self._released = None
+        while True:
+            try:
+                await self._keep_copies(self.core.copies)
+            except DilocoError as error:
+                logger.warning("global step %d waits for the store: %s", global_step, error.message)
+                await asyncio.sleep(self.core.ack_timeout_s)
+            else:
+                return release
 
     def impaired(self, cause: str, *, is_impaired: bool) -> None:
         """See `ReplicationCore.on_impaired`."""

@@ -16,6 +16,7 @@ from synchronizer_server.replication.leader import ReplicationLeader
 from synchronizer_server.rpc.refusals import Refusals
 from synchronizer_server.runner import Runner
 from synchronizer_server.store.base import RunDescription
+from synchronizer_server.store.identity import Copies, StoreIdentity
 
 _NOTICES_PER_TIMEOUT = 4
 
@@ -28,7 +29,8 @@ class Replicas:
         leadership: the election, which this process has won.
         lease_store: stores the in-sync set.
         key: the run's key, which standbys must hold.
-        store_id: id of our own store.
+        identity: of our own store.
+        store_runner: writes to that store.
         runner: encodes tensors.
         clock: monotonic seconds.
         refusals: records refused calls.
@@ -43,7 +45,8 @@ class Replicas:
         leadership: Leadership,
         lease_store: LeaseStore,
         key: bytes,
-        store_id: str,
+        identity: StoreIdentity,
+        store_runner: Runner,
         runner: Runner,
         clock: Callable[[], float],
         refusals: Refusals,
@@ -52,9 +55,12 @@ class Replicas:
     ) -> None:
         self._settings = settings
         self._leadership = leadership
+        self._term = leadership.claim().term
+        self._identity = identity
+        self._store_runner = store_runner
         self.core = ReplicationCore(
             mode=settings.replication,
-            store_id=store_id,
+            store_id=identity.store_id,
             ack_timeout_s=settings.lease_timeout_s,
             drops_slow=drops_slow,
             position=-1,
@@ -66,6 +72,7 @@ class Replicas:
             lease_store=lease_store,
             clock=clock,
             notify=self._notify,
+            keep_copies=self._keep_copies,
         )
         self.leader = ReplicationLeader(
             leadership.claim(),
@@ -103,6 +110,12 @@ class Replicas:
         self.leader.send(persisted)
         release = await self.barrier.released(persisted.record.global_step)
         return release.acked
+
+    async def _keep_copies(self, store_ids: frozenset[str]) -> None:
+        """Lets a later survey tell that a round which these stores lack was never published."""
+        if store_ids != self._identity.copies.of_term(self._term):
+            copies = Copies(self._term, store_ids)
+            await self._store_runner.submit(lambda: self._identity.set_copies(copies))
 
     async def run(self) -> None:
         """Runs the commit barrier and sends periodic notices to standbys, until cancelled."""

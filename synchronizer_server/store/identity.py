@@ -1,4 +1,4 @@
-"""A store's identity: its stable id, and any forced promotion."""
+"""A store's identity: its stable id, any forced promotion, and the standbys of its last term."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import json
 import re
 import secrets
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.values.counts import MAX_COUNT
@@ -18,6 +18,17 @@ from synchronizer_server.store.files import (
 )
 
 _ID: Final = re.compile(r"[0-9a-f]{16}")
+
+
+class Copies(NamedTuple):
+    """The other stores that have every round which this store has published in a term."""
+
+    term: int = 0
+    store_ids: frozenset[str] = frozenset()
+
+    def of_term(self, term: int) -> frozenset[str]:
+        """Returns the stores, or none for another term."""
+        return self.store_ids if term == self.term else frozenset()
 
 
 class StoreIdentity:
@@ -32,6 +43,7 @@ class StoreIdentity:
     Attributes:
         store_id: names the store in the in-sync set.
         forced_term: the term that this store leads by forced promotion; 0 for none.
+        copies: of the last term in which it had standbys.
 
     Raises:
         DilocoError: ``STORE_CORRUPT`` for an invalid file, ``STORAGE_FAILED``, ``DISK_FULL``.
@@ -45,34 +57,44 @@ class StoreIdentity:
         if data is None:
             self.store_id = secrets.token_hex(8)
             self.forced_term = 0
+            self.copies = Copies()
             self.rewrite()
         else:
-            self.store_id, self.forced_term = self._read(data)
+            self.store_id, self.forced_term, self.copies = self._read(data)
             self._originals[self._path] = (data,)
 
     def set_forced_term(self, term: int) -> None:
         """Records the term of a forced promotion; 0 clears it."""
         if term != self.forced_term:
-            self._write(term)
+            self._write(term, self.copies)
             self.forced_term = term  # only after the write, so that a failed one is retried
+
+    def set_copies(self, copies: Copies) -> None:
+        """Records `copies`."""
+        self._write(self.forced_term, copies)
+        self.copies = copies
 
     def rewrite(self) -> None:
         """Writes the file again unchanged, which shows whether the disk takes writes."""
-        self._write(self.forced_term)
+        self._write(self.forced_term, self.copies)
 
-    def _write(self, forced_term: int) -> None:
+    def _write(self, forced_term: int, copies: Copies) -> None:
         # Release 0.8.0 requires `in_sync`, and False makes it wait for its peers.
         fields = {"store_id": self.store_id, "word_term": forced_term, "in_sync": False}
+        fields |= {"copied_term": copies.term, "copied_to": sorted(copies.store_ids)}
         write_durably(self._path, data := json.dumps(fields).encode())
         self._originals[self._path] = (data,)
 
-    def _read(self, data: bytes) -> tuple[str, int]:
+    def _read(self, data: bytes) -> tuple[str, int, Copies]:
         try:
             value = json.loads(data)
             store_id = value["store_id"]
             forced_term = value.get("word_term", 0)
-            is_term = type(forced_term) is int and 0 <= forced_term <= MAX_COUNT
-            if not (is_term and _ID.fullmatch(store_id)):
+            copies = Copies(value.get("copied_term", 0), frozenset(value.get("copied_to", ())))
+            terms = (forced_term, copies.term)
+            are_terms = all(type(term) is int and 0 <= term <= MAX_COUNT for term in terms)
+            are_names = all(isinstance(name, str) for name in copies.store_ids)
+            if not (are_terms and are_names and _ID.fullmatch(store_id)):
                 raise ValueError("a field has an invalid value")
         except (ValueError, KeyError, TypeError, AttributeError) as error:
             raise DilocoError(
@@ -80,4 +102,4 @@ class StoreIdentity:
                 f"{self._path} is damaged ({error}); remove it, and the store gets a new id",
                 path=self._path,
             ) from error
-        return store_id, forced_term
+        return store_id, forced_term, copies

@@ -402,12 +402,34 @@ def the_lease_store_restarts_as_a_leader_without_its_shard_steps_down(seed):
         assert not fleet.converge()
 
 
+def a_leader_without_its_shard_restarts_together_with_the_lease_store(seed):
+    """It is killed while its last round waits for the standby, so only its disk can tell that."""
+    with sharded_fleet(seed) as fleet:
+        leader, standby = fleet.until_healthy()
+        shard = hit_at(fleet, (Actor.LEADER, "write_record:after"), ShardFault.FREEZE, FOREVER_S)
+        fleet.wait(fleet.settings.lease_timeout_s / 4)
+        leader.kill()
+        fleet.lease_store.kill()
+        fleet.wait(2 * fleet.settings.lease_timeout_s)
+        assert fleet.tip_of(leader) > fleet.tip_of(standby)
+        leader.start()
+        fleet.lease_store.start()
+        fleet.until(lambda: standby.engine is not None)
+        fleet.publish_rounds()
+        shard.kill()
+        assert not fleet.converge()
+
+
 def the_leader_loses_a_volume_one_published_round_ahead_of_its_standby(seed):
-    """Learners hold that round, so the standby waits for an operator and names the command."""
+    """Learners hold that round, so the standby waits for an operator and names the command.
+
+    The round has waited for the standby at first.
+    """
     with sharded_fleet(seed, overlap=1) as fleet:
         leader, standby = fleet.until_healthy()
         fleet.publish_rounds(1)
-        standby.kill()
+        at_point(fleet, (Actor.LEADER, "write_record:after"), lambda *_: standby.kill())
+        fleet.until(lambda: not standby.is_alive)
         hit_at(fleet, PUBLISHED, ShardFault.EMPTY_VOLUME, 0.2)
         standby.start()
         fleet.wait(10 * fleet.settings.lease_timeout_s)
@@ -465,6 +487,7 @@ SHARD_SCENARIOS = (
     a_shard_restarts_while_the_lease_store_is_down,
     a_shard_is_lost_for_good_while_the_lease_store_is_down,
     the_lease_store_restarts_as_a_leader_without_its_shard_steps_down,
+    a_leader_without_its_shard_restarts_together_with_the_lease_store,
     the_leader_loses_a_volume_one_published_round_ahead_of_its_standby,
     no_learner_reaches_a_shard,
 )

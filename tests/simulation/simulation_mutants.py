@@ -156,7 +156,7 @@ CAUGHT_BY = {
     "a_standby_is_blamed_for_a_lost_shard":
         "a_shard_is_lost_for_good_while_the_lease_store_is_down",
     "an_unpublished_round_blocks_the_election":
-        "the_lease_store_restarts_as_a_leader_without_its_shard_steps_down",
+        "a_leader_without_its_shard_restarts_together_with_the_lease_store",
     "a_former_leader_hides_a_published_round":
         "the_leader_loses_a_volume_one_published_round_ahead_of_its_standby",
     "a_silent_shard_is_waited_for": "a_shard_freezes_for_good",
@@ -415,10 +415,11 @@ SHARD_MUTANTS = (
            "has_successor and self._leadership.holds()", "has_successor"),
     Mutant("a_standby_is_blamed_for_a_lost_shard", f"{CORE}.replication",
            "(self._impairments or has_all)", "has_all"),
-    Mutant("an_unpublished_round_blocks_the_election", f"{SERVER}.node.standby",
-           "if self.position == self._unpublished:", "if False:"),
-    Mutant("a_former_leader_hides_a_published_round", f"{SERVER}.node.standby",
-           "(term, published + 1)", "(term, published)"),
+    Mutant("an_unpublished_round_blocks_the_election", ELECTION,
+           "if self._is_unpublished(peer):", "if False:"),
+    Mutant("a_former_leader_hides_a_published_round", f"{SERVER}.replication.commit_barrier",
+           "        while True:\n            try:\n",
+           "        return release\n        while True:\n            try:\n"),
     Mutant("a_silent_shard_is_waited_for", f"{SHARDS}.links",
            "limit_s = self._timeout_s\n", "limit_s = None\n"),
     Mutant("a_lost_volume_is_waited_for", COORDINATOR,

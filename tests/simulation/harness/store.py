@@ -17,7 +17,7 @@ from synchronizer_server.store.base import NO_ENTRIES, Entries, RunDescription
 from synchronizer_server.store.cut import Cut
 from synchronizer_server.store.disk import DiskStore
 from synchronizer_server.store.envelope import decode_record
-from synchronizer_server.store.identity import StoreIdentity
+from synchronizer_server.store.identity import Copies, StoreIdentity
 from synchronizer_server.store.lineage import load_lineage
 from synchronizer_server.store.paths import StorePaths, listing
 from tests.simulation.harness.lineages import Key
@@ -275,12 +275,12 @@ class SimulatedIdentity(StoreIdentity):
         self._disk = disk
         super().__init__(disk.root)
 
-    def _write(self, forced_term: int) -> None:
+    def _write(self, forced_term: int, copies: Copies) -> None:
         name = "write_identity" if forced_term == self.forced_term else "write_promotion"
         if self._disk.is_in_use:
-            self._disk.machine.access_disk(name, partial(super()._write, forced_term))
+            self._disk.machine.access_disk(name, partial(super()._write, forced_term, copies))
         else:
-            super()._write(forced_term)
+            super()._write(forced_term, copies)
 
 
 def _key_of(record: RoundRecord) -> Key:

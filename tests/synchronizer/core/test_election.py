@@ -387,6 +387,27 @@ def test_a_new_process_leads_once_no_peer_has_more_rounds(view, answer):
     assert survey(started(), view, answer) == [AcquireLease(2, surveyed_term=view.term)]
 
 
+@every_memory
+@pytest.mark.parametrize(
+    ("position", "stated", "is_intact", "leads"),
+    [
+        ((1, 11), {}, True, True),
+        ((1, 11), {}, False, False),
+        ((1, 11), {"copied_to": frozenset({"x"})}, True, False),
+        ((1, 11), {"standing": Standing.LOADING}, True, False),
+        ((1, 12), {}, True, False),
+        ((2, 11), {}, True, False),
+    ],
+)
+def test_a_survey_passes_only_over_a_round_that_has_waited_for_this_store(
+    view, position, stated, is_intact, leads
+):
+    core = started()
+    core.on_replica_changed(is_intact=is_intact)
+    answer = peer(position, **{"copied_to": frozenset({"mine"}), **stated})
+    assert isinstance(survey(core, view, answer)[0], AcquireLease) == leads
+
+
 def test_a_peer_that_leads_without_the_lease_wins_a_survey():
     core = started()
     leads = Holder(term=1, leader_id=OTHER, address="b:1")

@@ -326,6 +326,25 @@ async def test_an_answer_that_was_changed_on_the_way_is_not_believed(
 
 
 @pytest.mark.asyncio
+@pytest.mark.parametrize(("added", "believed"), [([], {"a"}), (["stale"], set())])
+async def test_the_stores_with_every_round_are_believed_only_as_they_were_signed(
+    added: list[str], believed: set[str]
+) -> None:
+    class Changes(SwitchedAdmin):
+        async def GetStatus(  # noqa: N802
+            self, request: admin_pb2.GetStatusRequest, context: Any
+        ) -> admin_pb2.GetStatusResponse:
+            status = await super().GetStatus(request, context)
+            status.copied_to.extend(added)
+            return status
+
+    stated = status_of(claim_of(4), "following")
+    stated.copied_to.append("a")
+    async with answering(Changes(Switchboard(key=KEY, follower_status=lambda: stated))) as address:
+        assert [peer.copied_to for peer in await Asking(address).asker.ask()] == [believed]
+
+
+@pytest.mark.asyncio
 async def test_status_without_a_nonce_is_not_signed() -> None:
     board = Switchboard(key=KEY, follower_status=lambda: status_of(claim_of(4)))
     async with answering(SwitchedAdmin(board)) as address:
