@@ -72,9 +72,14 @@ class Retention(Generic[T]):
             self._open[pull.fragment].append(pull)
 
     def on_dropped(self, pull: PullRequest) -> None:
-        """Records that no round merges one of the pushes since the fragment's last update."""
-        if pull in self._open.get(pull.fragment, ()):
-            self._open[pull.fragment].remove(pull)
+        """Records that no round merges a push, nor therefore an earlier one for the same round.
+
+        A round whose sum is lost pulls again, although it has accepted the first push.
+        """
+        pushes = self._open.get(pull.fragment, [])
+        num_sent = next((i + 1 for i, x in enumerate(pushes) if x is pull), 0)
+        round_ = (pull.term, pull.global_step)
+        pushes[:num_sent] = [x for x in pushes[:num_sent] if (x.term, x.global_step) != round_]
 
     def awaits_later_push(self, pull: PullRequest) -> bool:
         """Whether a push that has left after this one may be merged."""

@@ -272,6 +272,8 @@ class Exchange:
             if retained.copy_of(stamp.fragment) is work.capture and not is_needed:
                 self._captures.drop_retained(stamp.fragment)
             retained.on_dropped(work.answer.pull)
+            if retained.is_unpushed(stamp.fragment):
+                self.core.counters.undo_acceptance(stamp.fragment)
             if is_harmful:
                 retained.distrust(stamp.fragment)
 

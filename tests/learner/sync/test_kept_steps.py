@@ -204,6 +204,22 @@ async def test_an_update_waits_for_the_answer_to_a_push_of_its_fragment():
         assert kept.tolist() == pytest.approx([0.75] * len(published), abs=1e-5)
 
 
+async def test_a_round_that_pulls_again_and_drops_that_push_has_not_merged_the_first():
+    """It has accepted the first push, and then lost its sum with a shard."""
+    async with running() as run:
+        exchange = run.learner._session.exchange
+        await run.pull(1)
+        run.step()
+        work = exchange.answer_pull(PullRequest(term=1, group=0, global_step=1, fragment=1))
+        exchange.on_push_rejected(work, is_harmful=False)
+        exchange.on_push_ended(1)
+        published = await run.publish(1)
+        run.step()
+        kept = local_vector(run.learner, 1) - published
+        assert kept.tolist() == pytest.approx([0.75] * len(published), abs=1e-5)
+        assert exchange.core.counters.of(1).num_steps == 3
+
+
 async def test_a_fragment_is_not_pushed_again_before_its_update_has_come():
     async with running() as run:
         await run.pull(1)
