@@ -82,7 +82,7 @@ CAUGHT_BY = {
     "a_failed_checkpoint_blocks_all_later_ones": "a_checkpoint_fails_on_a_full_disk",
     "pruning_ignores_a_cut_in_use": "a_cut_stays_in_use_for_many_rounds",
     "pruning_takes_a_new_checkpoint":
-        "a_learner_pushes_against_a_base_that_is_several_versions_old",
+        "retained_versions_outlive_the_checkpoints_that_replace_them",
     "pruning_ignores_retained_versions":
         "retained_versions_outlive_the_checkpoints_that_replace_them",
     "the_name_of_a_record_is_not_synced": 0,
