@@ -159,6 +159,8 @@ def _run_here(
     code, output = _supervise(process, settings.stop_timeout_s, machines, stopped)
     has_remote_ranks = spans_machines(command, variables)
     progress = attempt.progress()
+    if progress.is_over:
+        machines.report_end_of_run()
     was_ended = code is None or (settings.min_nodes > 0 and has_lost_rendezvous(output))
     failure = failure_in(output, has_remote_ranks=has_remote_ranks, was_ended=was_ended)
     verdict = judge(1 if code is None else code, failure, progress, is_stopped=stopped.is_set())

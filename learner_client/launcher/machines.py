@@ -28,8 +28,15 @@ import time
 from dataclasses import dataclass, field
 from typing import Final
 
-from decoupled_diloco.errors import EXIT_OK, EXIT_RETRY, EXIT_TERMINATED, EXIT_TOLD_TO_LEAVE
+from decoupled_diloco.errors import (
+    EXIT_OK,
+    EXIT_RETRY,
+    EXIT_TERMINATED,
+    EXIT_TOLD_TO_LEAVE,
+    EXIT_USAGE,
+)
 from learner_client.config.environment import HELLO, LAUNCHER_VARIABLE, TO_ROOT
+from learner_client.launcher.verdict import is_own_failure
 
 logger = logging.getLogger(__name__)
 
@@ -46,6 +53,8 @@ _DONE: Final = b"d"
 """The sender's command has succeeded. The machine of rank 0 sends it once that holds for all."""
 _DRAINED: Final = b"x"
 """An operator has drained the island. Only the machine of rank 0 knows that."""
+_OVER: Final = b"o"
+"""The run has ended, which also only the machine of rank 0 knows."""
 
 
 @dataclass(slots=True)
@@ -114,12 +123,16 @@ class Machines:
         self.poll(0.0)
         self._send(_FAILED)
 
+    def report_end_of_run(self) -> None:
+        """Tells the other machines that a restart would train nothing."""
+        self._send(_OVER)
+
     def agree(self, code: int) -> int:
         """Waits until the island's outcome is known, and returns this machine's exit code.
 
         Args:
             code: the verdict on this machine's own command. A failure stands, unless the island is
-                drained.
+                drained. After the run's end it becomes one that no scheduler retries.
         """
         self.poll(0.0)
         is_done = code in {EXIT_OK, EXIT_TOLD_TO_LEAVE}
@@ -132,6 +145,9 @@ class Machines:
         links = self._links.values()
         if any(_DRAINED in x.received for x in links):
             return EXIT_TOLD_TO_LEAVE
+        if is_own_failure(code) and any(_OVER in x.received for x in links):
+            logger.error("the command failed after the run's end, so a restart cannot help")
+            return EXIT_USAGE
         if code == EXIT_TOLD_TO_LEAVE and not any(x.is_to_root for x in links):
             self._send(_DRAINED)
         elif is_done and any(x.is_broken for x in links):

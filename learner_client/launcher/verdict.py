@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import signal
 from dataclasses import dataclass
 from typing import Final
 
@@ -24,6 +25,8 @@ _CANNOT_START: Final = re.compile(
 )
 _CANNOT_START_CODES: Final = frozenset({2, 126, 127})
 """Exit codes for wrong arguments, and a shell's codes for a program that it cannot start."""
+_SIGNALLED: Final = 128
+"""A shell adds this to the number of the signal that has ended a command."""
 _LOCAL_RESOURCES: Final = (Reason.PORT_IN_USE, Reason.DEVICE_UNAVAILABLE, Reason.DATA_MISSING)
 
 
@@ -77,7 +80,12 @@ def judge(code: int, failure: Failure, progress: AttemptProgress, *, is_stopped:
     if printed is not None:
         return Verdict(printed.exit_code)
     cannot_start = code in _CANNOT_START_CODES or (code == 1 and _CANNOT_START.match(failure.error))
-    is_own_failure = code > 0 and code not in {EXIT_RETRY, EXIT_TOLD_TO_LEAVE, EXIT_TERMINATED}
-    if (cannot_start and not progress.num_steps) or (is_own_failure and progress.is_over):
+    if (cannot_start and not progress.num_steps) or (is_own_failure(code) and progress.is_over):
         return Verdict(EXIT_USAGE)
-    return Verdict(code if code > 0 else 128 - code)
+    return Verdict(code if code > 0 else _SIGNALLED - code)
+
+
+def is_own_failure(code: int) -> bool:
+    """Returns whether an exit code means that the command has failed, and was not interrupted."""
+    is_signalled = code < 0 or code - _SIGNALLED in signal.valid_signals()
+    return not is_signalled and code not in {EXIT_OK, EXIT_RETRY, EXIT_TOLD_TO_LEAVE}

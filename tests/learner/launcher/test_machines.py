@@ -123,6 +123,21 @@ def test_all_machines_succeed_or_none_does(island, own, agreed):
     assert end(island(), own) == agreed
 
 
+@pytest.mark.parametrize(
+    ("own", "agreed"),
+    [
+        ([EXIT_OK] * 3, [EXIT_OK] * 3),
+        ([EXIT_OK, EXIT_OK, RAISED], [EXIT_RETRY, EXIT_RETRY, EXIT_USAGE]),
+        ([EXIT_RETRY, 255, EXIT_RETRY], [EXIT_RETRY, EXIT_USAGE, EXIT_RETRY]),
+        ([EXIT_OK, KILLED, EXIT_TERMINATED], [EXIT_RETRY, KILLED, EXIT_TERMINATED]),
+    ],
+)
+def test_after_the_runs_end_only_an_interrupted_machine_is_restarted(island, own, agreed):
+    members = island()
+    members[0].launcher.report_end_of_run()
+    assert end(members, own) == agreed
+
+
 @pytest.mark.parametrize("is_noticed", [True, False])
 def test_ranks_that_torchrun_restarts_in_place_are_not_ended_for_the_old_loss(island, is_noticed):
     *kept, lost = island()
