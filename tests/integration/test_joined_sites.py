@@ -21,6 +21,7 @@ from decoupled_diloco.security.certificates import load_certificate
 from diloco_fleet.chaos.host import Host
 from tests.support.chaos.bridged import Bridged, network_of
 from tests.support.documents import blocks, page
+from tests.support.fleet.view import read_lines
 from tests.support.programs import require
 
 pytestmark = pytest.mark.release
@@ -99,7 +100,7 @@ def script_of(site: Process) -> psutil.Process:
 
 
 def starts(site: Process) -> list[int]:
-    return [int(x) for x in re.findall(r"starting at global step (\d+)", site.output())]
+    return [int(x) for x in re.findall(r"(?m)^starting at global step (\d+)", site.output())]
 
 
 def test_three_machines_train_through_a_killed_site_a_killed_hub_and_a_renewal(machines):
@@ -108,6 +109,7 @@ def test_three_machines_train_through_a_killed_site_a_killed_hub_and_a_renewal(m
     code = printed_code(hub)
     line = JOIN.replace("CODE", code)
     variables = {"PYTHONUNBUFFERED": "1", "DILOCO_CHECKPOINT_EVERY_S": "1"}
+    variables["DILOCO_RECOVER"] = "checkpoint"  # A restart takes so many syncs that a peer may win.
     east, west = (x.start(line, f"site-{i}", **variables) for i, x in enumerate(outer))
     ids = center.wait_for_merges(hub)
     first_end = outer[0].certificate_end()
@@ -116,7 +118,7 @@ def test_three_machines_train_through_a_killed_site_a_killed_hub_and_a_renewal(m
     assert not any(code in x for p in (script, *script.parents()) for x in p.cmdline())
     assert code not in script.environ().values()
 
-    wait_for(lambda: [*outer[0].folder.glob("joined/*/checkpoints/*/*")], "a checkpoint")
+    wait_for(lambda: [*outer[0].folder.glob("joined/*/checkpoints/*.safetensors")], "a checkpoint")
     script.kill()
     east.wait_until(lambda: len(starts(east)) == 2, "the restart of the script")
     assert center.wait_for_merges(east) == ids
@@ -140,7 +142,9 @@ def test_three_machines_train_through_a_killed_site_a_killed_hub_and_a_renewal(m
         assert "renewed the certificate" in site.finish()
         assert len(starts(site)) == 2
         assert starts(site)[1] > 0
-    assert re.search(r"restored .*checkpoint", east.output())
+    [journal] = outer[0].folder.glob("joined/*/metrics/*.jsonl")
+    sources = [x["source"] for x in read_lines(journal) if x["kind"] == "recovered"]
+    assert sources == ["fresh", "checkpoint"]
     [one], [other] = ([*x.folder.glob("joined/*/*.safetensors")] for x in outer)
     assert one.read_bytes() == other.read_bytes()
     watched = center.run(WATCH)
