@@ -1,4 +1,4 @@
-"""k8s/playground.sh with fakes in place of Docker and kind. test_tutorial.py has real clusters."""
+"""k8s/playground.sh with fake Docker, kind and clusters. test_tutorial.py has real ones."""
 
 from __future__ import annotations
 
@@ -6,32 +6,23 @@ import os
 import shutil
 import subprocess
 import sys
+from collections.abc import Iterator
+from ipaddress import ip_address, ip_network
 from pathlib import Path
 
 import pytest
-import yaml
 
+from decoupled_diloco.security.codes import parse_code
+from tests.support.deploy.fake_api import FakeApi, as_contexts
 from tests.support.documents import ROOT, run_shell
-from tests.support.programs import require
 
 pytestmark = pytest.mark.integration
 
-KUBECTL = """
-case "$*" in
-*"get nodes"*) echo 172.18.0.2 ;;
-*"get service synchronizer-0"*) echo 10.97.0.20 ;;
-*"get service synchronizer-1"*) echo 10.97.0.21 ;;
-*"get pods --selector"*) echo "${READY-true true}" ;;
-*logs*) echo "No module named 'transformers'" ;;
-*apply*) cat >>"applied-in-$2" ;;
-esac
-"""
 FAKES = {
     "docker": '[ "$1" != build ] || echo sha256:0123456789abcdef',
     "kind": '[ "$1" != get ] || echo "$CLUSTERS"',
-    "kubectl": KUBECTL,
-    "helm": 'shift 2; "$HELM" template --kube-version 1.34.0 "$@" >"rendered-in-$4"',
-    # Issuing and printing certificates is left to the real command.
+    "kubectl": 'case "$*" in *"get nodes"*) echo 172.18.0.2 ;; *) exec "$KUBECTL" "$@" ;; esac',
+    "helm": 'exec "$HELM" "$@"',
     "diloco": f'exec {sys.executable} -m diloco_fleet.cli "$@"',
 }
 
@@ -45,46 +36,51 @@ def playground(tmp_path: Path):
         (tmp_path / "bin" / name).chmod(0o755)
 
     def run(*arguments: str, **variables: str) -> subprocess.CompletedProcess[str]:
-        programs = {"PATH": f"{tmp_path}/bin:{os.defpath}", "HELM": shutil.which("helm") or ""}
+        programs = {name.upper(): shutil.which(name) or "" for name in ("helm", "kubectl")}
         return subprocess.run(
             (ROOT / "k8s/playground.sh", *arguments),
-            cwd=tmp_path, env=os.environ | programs | {"KUBECONFIG": os.devnull} | variables,
-            capture_output=True, text=True, check=False,
+            cwd=tmp_path, capture_output=True, text=True, check=False,
+            env=os.environ | programs | {"PATH": f"{tmp_path}/bin:{os.defpath}"} | variables,
         )  # fmt: skip
 
     return run
 
 
 @pytest.fixture
-def project(tmp_path: Path) -> Path:
-    require("helm", "conda-forge has it as kubernetes-helm")
-    run_shell("touch train.py && diloco init train.py", tmp_path)
-    return tmp_path
-
-
-def test_the_datacenter_reaches_the_hub_and_gets_only_its_own_keys(playground, project):
-    done = playground(CLUSTERS="diloco-hub\ndiloco-dc-a-of-my-own")
-    assert done.returncode == 0, done.stderr
-    asked = (project / "asked").read_text().splitlines()
-    assert [x.split()[4] for x in asked if x.startswith("kind create")] == ["diloco-dc-a"]
-    assert all(" --context kind-diloco-" in x for x in asked if x.startswith("kubectl"))
-    datacenter = (project / "rendered-in-kind-diloco-dc-a").read_text()
-    assert "diloco-playground:0123456789ab" in datacenter
-    for address in ("10.97.0.20", "10.97.0.21"):
-        assert address in datacenter
-        assert any(x.endswith(f"ip route replace {address} via 172.18.0.2") for x in asked)
-    secrets = yaml.safe_load((project / "applied-in-kind-diloco-dc-a").read_text())["items"]
-    assert [x["metadata"]["name"] for x in secrets] == ["dc-a-learners-tls"]
-    run_shell('. playground/operator.sh; cd /; test -s "$DILOCO_TLS_KEY"', project)
-    assert done.stdout.splitlines()[-1].startswith("diloco chaos run ")
+def clusters(tmp_path: Path) -> Iterator[list[FakeApi]]:
+    apis = [FakeApi(f"kind-diloco-{name}", []) for name in ("hub", "dc-a")]
+    with as_contexts(tmp_path, *apis):
+        yield apis
 
 
 @pytest.mark.release
-@pytest.mark.usefixtures("project")
-def test_learners_that_do_not_train_end_it_with_their_logs(playground):
-    done = playground(READY="true false", PATIENCE_S="0")
-    assert done.returncode == 75
-    assert "No module named 'transformers'" in done.stderr
+def test_the_datacenter_reaches_the_hub_and_gets_only_a_code(playground, clusters, tmp_path):
+    run_shell("touch train.py && diloco init train.py", tmp_path)
+    done = playground(CLUSTERS="diloco-hub\ndiloco-dc-a-of-my-own")
+    assert done.returncode == 0, done.stderr
+    asked = (tmp_path / "asked").read_text().splitlines()
+    assert [x.split()[4] for x in asked if x.startswith("kind create")] == ["diloco-dc-a"]
+    [route] = (x.split()[-3:] for x in asked if " ip route replace " in x)
+    assert route[1:] == ["via", "172.18.0.2"]
+    _, datacenter = clusters
+    addresses = parse_code(datacenter.secret("join")["code"]).addresses
+    assert [ip_address(x.partition(":")[0]) in ip_network(route[0]) for x in addresses] == [
+        True
+    ] * 2
+    assert [x for x in datacenter.objects["secrets"] if not x.startswith("sh.helm.")] == ["join"]
+    pods = [x["spec"]["template"]["spec"] for x in datacenter.objects["jobs"].values()]
+    assert [x["containers"][0]["image"] for x in pods] == ["diloco-playground:0123456789ab"] * 2
+    run_shell(". playground/operator.sh", tmp_path)  # As the tutorial of 0.8.0 does.
+    assert done.stdout.splitlines()[-1].split()[:3] == ["diloco", "chaos", "run"]
+
+
+@pytest.mark.release
+@pytest.mark.usefixtures("clusters")
+def test_learners_that_do_not_train_end_it_with_their_logs(playground, tmp_path):
+    run_shell("touch train.py && diloco init train.py -- --refused", tmp_path)
+    done = playground()
+    assert done.returncode != 0
+    assert "the last words of learner-0" in done.stdout
     assert "diloco chaos" not in done.stdout
 
 

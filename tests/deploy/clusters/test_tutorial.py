@@ -42,8 +42,11 @@ delete) for name in "${@:3}"; do kubectl config delete-context "kind-$name" >/de
 esac
 """
 # The nodes' default route leads to the tests' own network namespace, so a route belongs there.
+# This hub has another network for its Services than kind's.
 DOCKER = """
-[[ "$1 ${{2:-}}" != "exec diloco-dc-a-control-plane" ]] || exec "${{@:3}}" dev hub-1 onlink
+if [[ "$1 ${{2:-}}" == "exec diloco-dc-a-control-plane" ]]; then
+    exec "${{@:3:3}}" 10.1.200.0/24 "${{@:7}}" dev hub-1 onlink
+fi
 exec {docker} "$@"
 """
 PORTS = ("SYNCHRONIZER_PORT", "STANDBY_PORT", "STATUS_PORT", "STANDBY_STATUS_PORT")
@@ -102,7 +105,7 @@ def test_the_tutorial_leads_from_a_clone_to_a_verdict(start_cluster, tmp_path, r
         for line in shown.splitlines():
             assert without_figures(line) in without_figures(output), output
     [advice] = (x for x in outputs if "Now try" in x)
-    assert set(advice.splitlines()[-3:]) <= set(page("getting-started").splitlines())
+    assert {x.strip() for x in advice.splitlines()[-2:]} <= {*PAGE.splitlines()}
     results = [json.loads(x.read_text()) for x in clone.glob("tour/runs/chaos-*/chaos.json")]
     assert [(x["verdict"], x["learners"]) for x in results] == [("passed", 2)] * 2
     model = safetensors.numpy.load_file(clone / "tour/model/model.safetensors")

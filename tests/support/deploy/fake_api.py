@@ -153,6 +153,7 @@ class FakeApi:
             made["data"] = old.get("data", {}) | (made.get("data") or {}) | encoded
         elif plural == "services" and not old:
             address = f"192.0.2.{len(self.objects[plural])}"
+            made["spec"].setdefault("clusterIP", f"10.97.0.{len(self.objects[plural])}")
             made["status"] = {"loadBalancer": {"ingress": [{"ip": address}]}}
         elif plural in {"jobs", "statefulsets"} and not old:
             self.events.append(f"{self.name} +{name}")
