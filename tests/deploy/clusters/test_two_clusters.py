@@ -7,10 +7,12 @@ import os
 import subprocess
 import time
 from itertools import pairwise
+from pathlib import Path
 
-from tests.deploy.k8s.cluster import SYNCHRONIZERS, Object, wait_for
-from tests.support.clusters.fleet import DILOCO, VALUES, Fleet, give_certificates
-from tests.support.clusters.host import require_sandbox, run
+from tests.deploy.k8s.cluster import COMPONENT, PATIENCE_S, SYNCHRONIZERS, Object, wait_for
+from tests.support.clusters.fleet import DILOCO, NAMESPACE, VALUES, Fleet, give_certificates
+from tests.support.clusters.host import ROOT, require_sandbox, run
+from tests.support.clusters.proxy import http_proxy
 
 require_sandbox()
 
@@ -24,21 +26,44 @@ FREEZE = {"name": "freeze", "point": "mid_push", "action": "stop", "after": "/tm
 
 
 def install(hub: Fleet, datacenter: Fleet, num_learners: int, **values: object) -> None:
-    """Installs a hub with two shards and the learners of dc-a, and waits until they are ready."""
+    """Installs a hub with two shards and the learners of dc-a, with one's own certificates."""
     values |= {"tls": {"mode": "secrets"}, "synchronizer": {"shards": 2}}
     values |= {"datacenters": {"dc-a": num_learners}}
     hub.install(role="hub", **values)
     addresses = [hub.balancer(service)["hostname"] for service in SYNCHRONIZERS]
-    if "router" in values:
-        values["router"] |= {"address": hub.balancer("router")["hostname"]}
-    if "standby" in values:
-        run("scripts/k8s-copy-standby.sh", "hub", "dc-a")
     datacenter.install(role="datacenter", datacenter="dc-a", hub={"addresses": addresses}, **values)
-    if "standby" in values:
-        address = f"--set=standby.address={datacenter.balancer('standby-router')['hostname']}"
-        hub.helm("upgrade", "run", "k8s/chart", "--reuse-values", address)
     hub.wait_ready(redis=1, synchronizer=2, shard=4)
     datacenter.wait_ready(learner=num_learners)
+
+
+def up(hub: Fleet, datacenter: Fleet, folder: Path, **values: object) -> None:
+    """Does the same for two learners with `diloco up`, and so with the chart's certificates."""
+    project = {
+        "chart": str(ROOT / "k8s/chart"),
+        "values": ["base.json", "own.json"],
+        "hub": {"context": "hub"},
+        "datacenters": {"dc-a": {"context": "dc-a"}},
+    }
+    own = values | {"synchronizer": {"shards": 2}}
+    for name, content in (("clusters.yaml", project), ("base.json", VALUES), ("own.json", own)):
+        (folder / name).write_text(json.dumps(content))
+    run(*DILOCO, "up", f"--timeout={PATIENCE_S}", cwd=folder)
+    hub.wait_ready(redis=1, synchronizer=2, shard=4)
+    datacenter.wait_ready(learner=2)
+
+
+def reserve_address(fleet: Fleet, name: str, selector: Object) -> dict[str, str]:
+    """Returns a balancer that is known before the install, as a name in one's own DNS would be."""
+    fleet.kubectl.attempt("create", "namespace", NAMESPACE)
+    spec = {
+        "type": "LoadBalancer",
+        "publishNotReadyAddresses": True,
+        "selector": selector,
+        "ports": [{"port": 50051}],
+    }
+    service = {"metadata": {"name": name}, "spec": spec}
+    fleet.cluster.plane.request("POST", f"/api/v1/namespaces/{NAMESPACE}/services", service)
+    return fleet.balancer(name)
 
 
 def test_chaos_scenarios_pass_across_clusters(start_cluster, tmp_path, report):
@@ -79,6 +104,24 @@ def test_a_datacenter_joins_with_a_code_and_no_copied_file(start_cluster):
     wait_for(lambda: len(datacenter.ready("learner") - old) == 2, "two new learners have stepped")
     wait_for_rounds(10, hub, datacenter)
     assert hub.lost_rounds(datacenter) == set()
+
+
+def test_a_datacenter_joins_through_an_http_proxy(start_cluster, tmp_path):
+    hub, datacenter = (Fleet(start_cluster(name, nodes=1)) for name in ("hub", "dc-a"))
+    addresses = [
+        reserve_address(hub, f"reserved-{x}", {"statefulset.kubernetes.io/pod-name": x})["ip"]
+        for x in SYNCHRONIZERS
+    ]
+    # With other networks than the hub's, the policies leave no way around the proxy.
+    reach = {"addresses": addresses, "networks": ["192.0.2.0/24"]}
+    requests: list[str] = []
+    with http_proxy(requests) as proxy:
+        env = [*VALUES["learner"]["env"], {"name": "https_proxy", "value": f"http://{proxy}"}]
+        up(hub, datacenter, tmp_path, hub=reach, learner={"env": env})
+        hub.kill(settled_leader(hub, 1))
+        wait_for_rounds(10, hub, datacenter)
+        assert hub.lost_rounds(datacenter) == set()
+    assert {x.split()[1] for x in requests} == {f"{x}:50051" for x in addresses}
 
 
 def leader_status(hub: Fleet) -> Object:
@@ -162,6 +205,7 @@ ROUTED = {
     "command": ["python", "-c", WIDE_MODEL],
     "run": {
         "recipe": "classic",  # Flattening would add traffic between the shards.
+        "snapshot_every": 0,  # Without a location, the leader would fetch the shards' state.
         "num_fragments": 3,
         "sync_interval": 3,
         "quorum": 2,
@@ -220,9 +264,8 @@ def settled_leader(hub: Fleet, num_standbys: int) -> str:
 
 def test_payloads_bypass_the_leader_and_killed_pods_lose_no_round(start_cluster, tmp_path, report):
     hub, datacenter = (Fleet(start_cluster(name, nodes=1)) for name in ("hub", "dc-a"))
-    give_certificates(hub, datacenter, tmp_path, "--learners=dc-a=2")
     evaluator = {"enabled": True, "resources": VALUES["learner"]["resources"]}
-    install(hub, datacenter, 2, **ROUTED, router=dict(ROUTER), evaluator=evaluator)
+    up(hub, datacenter, tmp_path, **ROUTED, router=ROUTER, evaluator=evaluator)
     began = time.time()
     learners = datacenter.pods("learner").keys()
     first = settled_leader(hub, 1)
@@ -247,12 +290,11 @@ def test_payloads_bypass_the_leader_and_killed_pods_lose_no_round(start_cluster,
 
 def test_a_relay_and_a_remote_standby_reach_the_shards(start_cluster, tmp_path, report):
     hub, datacenter = (Fleet(start_cluster(name, nodes=1)) for name in ("hub", "dc-a"))
-    members = ("--learners=dc-a=2", "--relays=dc-a=1", "--synchronizer=synchronizer-2")
-    give_certificates(hub, datacenter, tmp_path, *members)
     relay = {"enabled": True, "resources": VALUES["learner"]["resources"]}
-    standby = {"datacenter": "dc-a", "address": "not-known-yet.test"}
+    reserved = reserve_address(datacenter, "reserved", {COMPONENT: "router"})
+    standby = {"datacenter": "dc-a", "address": reserved["hostname"]}
     router = ROUTER | {"replicas": 1}
-    install(hub, datacenter, 2, **ROUTED, router=router, relay=relay, standby=standby)
+    up(hub, datacenter, tmp_path, **ROUTED, router=router, relay=relay, standby=standby)
     wait_for_sums(hub)
     share = share_through(settled_leader(hub, 2), hub, datacenter)
     report(f"the leader received {share:.2%} of the payloads' bytes")
