@@ -19,6 +19,8 @@ from tests.support.deploy.readme_image import SHAPES
 require_sandbox()
 
 RECORD = "decoupled-diloco/run"
+DIVIDED = {"data_mode": "shards"}
+"""With leased data, the number of learners could change."""
 
 
 def recorded_run(fleet: Fleet) -> Object:
@@ -44,7 +46,7 @@ def test_a_run_outlives_a_rollback_and_an_uninstall_under_an_arbitrary_user(
     fleet = Fleet(start_cluster("one", nodes=1))
     # OpenShift would fill in the user, and the group is root's.
     user = {"runAsUser": 1000650000, "fsGroup": 1000650000, "runAsGroup": None}
-    values = {"learners": 1, "podSpec": {"securityContext": user}}
+    values = {"learners": 1, "run": DIVIDED, "podSpec": {"securityContext": user}}
     assert "WARNING" not in fleet.install(**values)
     wait_training(fleet)
     fleet.upgrade(image=images.NEXT_TRAIN)
@@ -74,7 +76,7 @@ def test_a_run_outlives_a_rollback_and_an_uninstall_under_an_arbitrary_user(
 
 def test_a_fixed_setting_is_refused_and_a_finished_run_is_named(start_cluster):
     fleet = Fleet(start_cluster("one", nodes=1))
-    fleet.install(learners=1)
+    fleet.install(learners=1, run=DIVIDED)
     wait_training(fleet)
     wait_for(lambda: recorded_run(fleet), "the run is recorded")
     with pytest.raises(AssertionError, match="can never have 2"):
