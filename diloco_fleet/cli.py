@@ -17,7 +17,7 @@ _SECTIONS: Final[Mapping[str, Mapping[str, str]]] = {
         "run": "Train a model with a whole fleet on this machine.",
         "status": "Show the current state of a run, or where it stopped.",
         "export": "Write the shared model of a run as safetensors.",
-        "report": "Recompute the report of a run from its metrics.",
+        "report": "Judge a run, and write its report.",
         "doctor": "Check whether this machine can take part in a fleet, without joining it.",
     },
     "Set up a fleet on several machines": {

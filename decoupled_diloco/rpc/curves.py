@@ -14,6 +14,7 @@ def curves_to(curves: Curves) -> pb.Curves:
         losses=_points_to(curves.training),
         evaluations=[pb.Curve(name=k, points=_points_to(x)) for k, x in curves.evaluations.items()],
         restored_term=curves.restored_term,
+        chronicle=curves.chronicle,
     )
 
 
@@ -22,6 +23,7 @@ def curves_from(message: pb.Curves) -> Curves:
     training = [*map(_point_from, message.losses)]
     return Curves(
         restored_term=message.restored_term,
+        chronicle=message.chronicle,
         losses=tuple(x for x in training if not math.isnan(x.value)),
         gaps=tuple(x for x in training if math.isnan(x.value)),
         evaluations={

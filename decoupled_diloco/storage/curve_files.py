@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import math
+from dataclasses import replace
 from itertools import pairwise
+from pathlib import Path
 from typing import Any, Final
 
 from decoupled_diloco.errors import UsageError
-from decoupled_diloco.storage.records import corrupt, require_keys
-from decoupled_diloco.storage.store_format import STORE_FORMAT, seal, unseal
+from decoupled_diloco.files import storage_errors
+from decoupled_diloco.storage import presence
+from decoupled_diloco.storage.records import corrupt, read_file, require_keys
+from decoupled_diloco.storage.store_format import CHRONICLE_FILE, STORE_FORMAT, seal, unseal
 from decoupled_diloco.values.curves import MAX_NAMES, Curve, Curves, Point, check_names
 
 _GAPS: Final = "rounds without a finite training loss"
@@ -32,6 +36,18 @@ def encode_curves(curves: Curves) -> bytes:
 def rows_of(curve: Curve) -> list[tuple[int, int, float | None]]:
     """Returns global step, tokens and value of each point. JSON has no NaN, which becomes None."""
     return [(x.global_step, x.num_tokens, None if math.isnan(x.value) else x.value) for x in curve]
+
+
+def read_curve_files(path: Path) -> Curves:
+    """Reads a file of curves, and the chronicle beside it if there is one.
+
+    Raises:
+        DilocoError: STORE_CORRUPT, STORE_TOO_NEW or STORAGE_FAILED.
+    """
+    beside = path.with_name(CHRONICLE_FILE)
+    with storage_errors(path, "reading"):
+        chronicle = beside.read_bytes() if presence.exists(beside) else b""
+        return replace(read_file(path, decode_curves), chronicle=chronicle)
 
 
 def decode_curves(data: bytes) -> Curves:

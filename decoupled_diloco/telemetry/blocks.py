@@ -31,16 +31,16 @@ class StepBlock:
         rates: the lowest and the highest learning rate, the earlier first; empty if unknown.
     """
 
-    count: int
-    process_run: int
-    time: float
+    count: int = 0
+    process_run: int = 0
+    time: float = 0.0
     global_step: int
     num_tokens: int
-    step_s: float
-    overhead_s: float
-    num_losses: int
-    loss_sum: float
-    rates: list[float]
+    step_s: float = 0.0
+    overhead_s: float = 0.0
+    num_losses: int = 0
+    loss_sum: float = 0.0
+    rates: list[float] = field(default_factory=list)
 
     @classmethod
     def of(cls, step: Step) -> Self:

@@ -50,6 +50,9 @@ class Journal:
         wall: wall clock, in seconds since the epoch; for display, never for decisions.
         observer: receives every event, even without a path.
 
+    Attributes:
+        observers: that one, and any that are added later.
+
     Raises:
         DilocoError: STORAGE_FAILED or DISK_FULL if the storage refuses at once to open it.
     """
@@ -64,7 +67,7 @@ class Journal:
     ) -> None:
         self._path = path
         self._wall = wall
-        self._observer = observer
+        self.observers = [] if observer is None else [observer]
         self._file: FileIO | None = None
         self._num_lost = 0
         self._torn = False
@@ -92,8 +95,8 @@ class Journal:
 
     def write(self, kind: str, **fields: object) -> None:
         """Appends one event."""
-        if self._observer is not None:
-            self._observer(kind, fields)
+        for observer in self.observers:
+            observer(kind, fields)
         if self._is_open:
             line = json.dumps({"kind": kind, "time": self._wall(), **fields}) + "\n"
             self._spool.submit(partial(self._append, line))

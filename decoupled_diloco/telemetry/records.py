@@ -189,6 +189,11 @@ class Mark:
     time: Finite
     values: Mapping[str, Any]
 
+    @property
+    def count(self) -> int:
+        """The events that it stands for, which are several only in a chronicle."""
+        return int(self.values.get("count", 1))
+
 
 @dataclass(slots=True, kw_only=True)
 class Records:

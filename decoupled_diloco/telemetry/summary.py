@@ -152,14 +152,14 @@ class Summary:
         values = json.loads(text)
         if values.pop("format") != FORMAT:
             raise ValueError("it has an unknown format")
-        return msgspec.convert(values, cls, str_keys=True, dec_hook=_read_counter)
+        return msgspec.convert(values, cls, str_keys=True, dec_hook=read_counter)
 
 
 def _fields_of(value: Any) -> dict[str, object]:  # noqa: ANN401 - any of the dataclasses
     return {part.name: getattr(value, part.name) for part in dataclasses.fields(value)}
 
 
-def _read_counter(kind: type, value: object) -> Counter[Any]:
+def read_counter(kind: type, value: object) -> Counter[Any]:
     """Reads a `Counter`, the only type in a summary that msgspec does not know."""
     [key] = get_args(kind)
     return Counter(msgspec.convert(value, dict[key, int], str_keys=True))  # type: ignore[valid-type]

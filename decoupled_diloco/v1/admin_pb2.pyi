@@ -667,8 +667,11 @@ class Curves(_message.Message):
     LOSSES_FIELD_NUMBER: _builtins.int
     EVALUATIONS_FIELD_NUMBER: _builtins.int
     RESTORED_TERM_FIELD_NUMBER: _builtins.int
+    CHRONICLE_FIELD_NUMBER: _builtins.int
     restored_term: _builtins.int
     """The first term after the last restore of a snapshot, which cut the curves; 0 without one."""
+    chronicle: _builtins.bytes
+    """The store's chronicle.json as of now, for a report; only if `lists_curves` is set."""
     @_builtins.property
     def losses(self) -> _containers.RepeatedCompositeFieldContainer[Global___CurvePoint]:
         """The median training loss of each round's contributors, averaged over neighbouring rounds."""
@@ -683,10 +686,11 @@ class Curves(_message.Message):
         losses: _abc.Iterable[Global___CurvePoint] | None = ...,
         evaluations: _abc.Iterable[Global___Curve] | None = ...,
         restored_term: _builtins.int = ...,
+        chronicle: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["evaluations", b"evaluations", "losses", b"losses", "restored_term", b"restored_term"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["chronicle", b"chronicle", "evaluations", b"evaluations", "losses", b"losses", "restored_term", b"restored_term"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

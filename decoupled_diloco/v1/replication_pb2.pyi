@@ -268,19 +268,23 @@ class PositionsPart(_message.Message):
 
     DATA_FIELD_NUMBER: _builtins.int
     IS_LAST_FIELD_NUMBER: _builtins.int
+    CHRONICLE_FIELD_NUMBER: _builtins.int
     data: _builtins.bytes
     """The next bytes."""
     is_last: _builtins.bool
     """True if they end the file."""
+    chronicle: _builtins.bytes
+    """The next bytes of the chronicle, which ends with the curves. Release 0.8.0 ignores them."""
     def __init__(
         self,
         *,
         data: _builtins.bytes = ...,
         is_last: _builtins.bool = ...,
+        chronicle: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["data", b"data", "is_last", b"is_last"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["chronicle", b"chronicle", "data", b"data", "is_last", b"is_last"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -54,6 +54,7 @@ class Curves:
         losses: the median training loss of each round's contributors, where it was finite.
         gaps: the other rounds. They are kept apart, because one NaN would spoil a mean of many.
         evaluations: the figures of the published model, by name.
+        chronicle: the file of the run's `Chronicle`, which travels with them; empty without one.
     """
 
     term: int = 0
@@ -61,6 +62,7 @@ class Curves:
     losses: Curve = ()
     gaps: Curve = ()
     evaluations: Mapping[str, Curve] = field(default_factory=dict)
+    chronicle: bytes = field(default=b"", repr=False)
 
     def __bool__(self) -> bool:
         return bool(self.losses or self.gaps or self.evaluations)

@@ -75,6 +75,13 @@ RUN_HELP: Final = (
 )
 
 
+def arguments_for(place: Place) -> list[str]:
+    """Returns the arguments that name a place in a command."""
+    if not isinstance(place, Clusters):
+        return [str(place)]
+    return [*(f"--context={x}" for x in place.contexts), f"--namespace={place.namespace}"]
+
+
 def fleet_flags(command: F) -> F:
     """Adds the options that say what kind of name a run has, and that secure the connection."""
     options = (

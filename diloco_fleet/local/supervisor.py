@@ -32,8 +32,9 @@ from diloco_fleet.local.plan import Plan
 from diloco_fleet.local.process import Process, ProcessSpec, RestartPolicy, State
 from diloco_fleet.run_files import FleetFile
 from learner_client.launcher.output import library_error_in
+from learner_client.monitoring.failures import without_secrets
 
-_CLEAN_STOP_CODES: Final = (EXIT_OK, EXIT_TOLD_TO_LEAVE, EXIT_TERMINATED, -signal.SIGTERM)
+CLEAN_STOP_CODES: Final = (EXIT_OK, EXIT_TOLD_TO_LEAVE, EXIT_TERMINATED, -signal.SIGTERM)
 """Exit codes of a process that stopped cleanly on SIGTERM."""
 
 ENDED_EARLY: Final = "ended early"
@@ -302,7 +303,7 @@ class Supervisor:
     def _note_end(self, process: Process) -> None:
         assert process.exit_code is not None
         how = describe_exit(process.exit_code)
-        raised = process.exit_code > 0 and process.exit_code not in _CLEAN_STOP_CODES
+        raised = process.exit_code > 0 and process.exit_code not in CLEAN_STOP_CODES
         detail = process.attempt.last_error() if raised or process.state is State.FAILED else ""
         detail = f": {process.error or detail}" if process.error or detail else ""
         message = {
@@ -312,7 +313,7 @@ class Supervisor:
             if self._ends_with_commands
             else f"{process.name} has ended by itself and is not started again",
             State.STOPPED: f"{process.name} has stopped"
-            + ("" if process.exit_code in _CLEAN_STOP_CODES else f" ({how})"),
+            + ("" if process.exit_code in CLEAN_STOP_CODES else f" ({how})"),
             State.WAITING: f"{process.name} died ({how}){detail}; it starts again"
             + (f"; see {process.spec.log}" if raised else ""),
             State.FAILED: f"{process.name} {process.describe_end()} and is not started again"
@@ -324,8 +325,9 @@ class Supervisor:
             process=process.name,
             exit_code=process.exit_code,
             state=process.state.value,
+            detail=without_secrets(detail, os.environ),
         )
-        is_own = process.exit_code not in (*_CLEAN_STOP_CODES, EXIT_RETRY, -signal.SIGKILL)
+        is_own = process.exit_code not in (*CLEAN_STOP_CODES, EXIT_RETRY, -signal.SIGKILL)
         if is_own and process in self._learners and process.state in (State.WAITING, State.FAILED):
             self._on_failure(process.name, how + detail, process.attempt.log_tail())
 

@@ -13,6 +13,8 @@ from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage.records import list_records
 from decoupled_diloco.storage.store_format import STORES_OF_A_RUN, group_name
 from diloco_fleet.local.settings import stored_fleet
+from diloco_fleet.report.curves import curve_files, read_curves
+from diloco_fleet.report.evidence import from_hub
 from diloco_fleet.report.records import last_outcome, last_round, tokens_at_completion
 from diloco_fleet.report.text import describe_outcome
 from diloco_fleet.run_files import RunFiles
@@ -45,7 +47,7 @@ def find_stop(files: RunFiles) -> Stop | None:
     """Reads a run directory or a store; None if it has no record.
 
     Raises:
-        DilocoError: STORAGE_FAILED.
+        DilocoError: STORE_CORRUPT, STORE_TOO_NEW or STORAGE_FAILED.
     """
     stores = (files.root, *(files.root / name for name in STORES_OF_A_RUN))
     with storage_errors(files.root, "reading"):
@@ -53,7 +55,10 @@ def find_stop(files: RunFiles) -> Stop | None:
         if (newest := max(records, default=None)) is None:
             return None
         time = newest.path.stat().st_mtime
-    outcome = last_outcome(files.metrics) or "unknown"
+    if files.fleet.exists():
+        outcome = last_outcome(files.metrics) or "unknown"
+    else:
+        outcome = from_hub(read_curves(curve_files(files.root)), "").outcome
     return Stop(outcome=outcome, global_step=newest.global_step, time=time)
 
 

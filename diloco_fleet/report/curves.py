@@ -8,9 +8,8 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Final
 
-from decoupled_diloco.files import storage_errors, write_file
-from decoupled_diloco.storage.curve_files import decode_curves, rows_of
-from decoupled_diloco.storage.records import read_file
+from decoupled_diloco.files import write_file
+from decoupled_diloco.storage.curve_files import read_curve_files, rows_of
 from decoupled_diloco.storage.store_format import CURVES_FILE, group_name
 from decoupled_diloco.values.curves import Curve, Curves, Point, rank_name
 from diloco_fleet.report.plots import mark_gaps, new_figure, plot_text, save_figure
@@ -34,14 +33,10 @@ def read_curves(paths: Iterable[Path]) -> Curves:
         DilocoError: STORE_CORRUPT, STORE_TOO_NEW or STORAGE_FAILED.
     """
 
-    def read(path: Path) -> Curves:
-        with storage_errors(path, "reading"):
-            return read_file(path, decode_curves)
-
     def progress(curves: Curves) -> tuple[int, ...]:
         return curves.term, sum(curve[-1].global_step for curve in named(curves).values())
 
-    return max(map(read, paths), key=progress, default=Curves())
+    return max(map(read_curve_files, paths), key=progress, default=Curves())
 
 
 def named(curves: Curves) -> dict[str, Curve]:

@@ -18,6 +18,7 @@ from decoupled_diloco.telemetry.waits import Waits, WaitTime
 from decoupled_diloco.values.curves import Curve, Point
 from decoupled_diloco.values.data_sources import ENDLESS
 from decoupled_diloco.values.work import Work
+from diloco_fleet.report.crashes import Crash, find_crashes
 from diloco_fleet.report.data_ledger import DataLedger, add_named_sources, compute_ledger
 from diloco_fleet.report.lineage import (
     LeaderChange,
@@ -107,7 +108,7 @@ def measure_stepping(metrics: RunMetrics, num_learners: int) -> Stepping | None:
     intervals = [_intervals(metrics, learner) for learner in metrics.learners]
     window_s = covered_s = 0.0
     stepping_s = -sum(summary.bridged_s for summary in metrics.summaries.values())
-    for window in _windows(intervals, metrics):
+    for window in training_windows(metrics):
         inside = [clip(periods, window) for periods in intervals]
         window_s += window[1] - window[0]
         stepping_s += sum(length(periods) for periods in inside)
@@ -128,8 +129,9 @@ def _intervals(metrics: RunMetrics, learner: str) -> list[Interval]:
     return union([*summary.stepping, *recent])
 
 
-def _windows(intervals: Sequence[Sequence[Interval]], metrics: RunMetrics) -> list[Interval]:
-    begins = sorted(period[0] for periods in intervals for period in periods)
+def training_windows(metrics: RunMetrics) -> list[Interval]:
+    """Returns the time from the first inner step to the last round of each session."""
+    begins = sorted(x[0] for learner in metrics.learners for x in _intervals(metrics, learner))
     commits = sorted(entry.time for entry in metrics.round_blocks)
     sessions = [mark.time for mark in metrics.marks_of(FLEET, "start")]
     bounds = [float("-inf"), *sorted(sessions)[1:], float("inf")]
@@ -268,10 +270,13 @@ class Report:
         problems: the warnings but for passing ones that ended, and unreadable lines in the metrics.
         training_loss_first: see `training_losses`; None for the shipped trainer.
         training_loss_last: likewise.
-        training_loss_lowest: see `lowest_training_loss`; None for the shipped trainer.
+        training_loss_lowest: likewise.
         export_command: writes the model of a run that has no evaluator; empty for other runs.
         newest_loss: the last point of the hub's curve of the training loss, as the status shows it.
         evaluations: the curves of a user's evaluator, by title.
+        crashes: see ``crashes.find_crashes``.
+        first_step: the global step before which only the curves are known.
+        has_journals: False if the figures come from the hub's chronicle.
         given_up: processes that failed and were not started again.
         sources: the data sources, if any has a name.
         warnings: see ``run_warnings.run_warnings``.
@@ -321,6 +326,9 @@ class Report:
     export_command: str = ""
     newest_loss: Point | None = None
     evaluations: Mapping[str, Curve] = field(default_factory=dict)
+    crashes: tuple[Crash, ...] = ()
+    first_step: int = 0
+    has_journals: bool = True
     given_up: tuple[str, ...] = ()
     sources: tuple[SourceFigures, ...] = ()
     warnings: tuple[RunWarning, ...] = ()
@@ -331,6 +339,16 @@ class Report:
     work_by_learner: Mapping[str, WorkShares] = field(default_factory=dict)
     tokens_overwritten: int = 0
     tokens_discarded: int = 0
+
+    @property
+    def has_only_curves(self) -> bool:
+        """Whether no round has a chronicle, as in a snapshot or in a store of release 0.8.0."""
+        return 0 < self.rounds <= self.first_step and not self.contributions
+
+    @property
+    def has_curves(self) -> bool:
+        """Whether the hub's curves are plotted, because the journals do not have them all."""
+        return bool(self.evaluations or (self.newest_loss and not self.has_journals))
 
     def to_dict(self) -> dict[str, Any]:
         """Returns the content of ``report.json``."""
@@ -377,6 +395,7 @@ def compute_report(
         fleet_starts=len(metrics.marks_of(FLEET, "start")),
         restarts=sum(restarts.values()),
         restarts_by_process=restarts,
+        crashes=find_crashes(metrics),
         given_up=_given_up(metrics),
         step_overhead=_step_overhead(metrics),
         tokens_per_second=num_stepped / stepping.window_s if stepping else None,
@@ -412,28 +431,28 @@ def _work_fields(
     }
 
 
-def training_losses(metrics: RunMetrics) -> tuple[float | None, float | None]:
-    """Returns the mean loss of the first and of the last twentieth of the steps that have one."""
+def step_losses(metrics: RunMetrics) -> Curve:
+    """Returns the learners' losses in the order of time, each weighted by its number of steps."""
     blocks = sorted((x for x in _steps(metrics) if x.num_losses), key=lambda x: x.time)
-    if not blocks:
-        return None, None
-    count = max(sum(x.num_losses for x in blocks) // 20, 1)
-    return _mean_loss(blocks, count), _mean_loss(reversed(blocks), count)
+    return tuple(Point(x.global_step, 0, x.loss_sum / x.num_losses, x.num_losses) for x in blocks)
 
 
-def lowest_training_loss(metrics: RunMetrics) -> float | None:
-    """Returns the lowest loss of any step. Summarized steps count with their mean."""
-    means = (x.loss_sum / x.num_losses for x in _steps(metrics) if x.num_losses)
-    return min(filter(math.isfinite, means), default=None)
+def training_losses(losses: Curve) -> tuple[float | None, float | None, float | None]:
+    """Returns the mean of the first and of the last twentieth of the losses, and the lowest."""
+    if not losses:
+        return None, None, None
+    count = max(sum(x.num_rounds for x in losses) // 20, 1)
+    lowest = min(x.value for x in losses)
+    return _mean_loss(losses, count), _mean_loss(reversed(losses), count), lowest
 
 
-def _mean_loss(blocks: Iterable[StepBlock], count: int) -> float:
-    """The mean over the first blocks that have at least ``count`` losses together."""
+def _mean_loss(points: Iterable[Point], count: int) -> float:
+    """The mean over the first points that have at least ``count`` losses together."""
     total = 0.0
     num_losses = 0
-    for block in blocks:
-        total = total + block.loss_sum
-        num_losses = num_losses + block.num_losses
+    for point in points:
+        total += point.value * point.num_rounds
+        num_losses += point.num_rounds
         if num_losses >= count:
             break
     return total / num_losses
@@ -450,7 +469,7 @@ def count_restarts(metrics: RunMetrics) -> dict[str, int]:
     """
     if metrics.marks.get(FLEET):
         marks = metrics.marks_of(FLEET, "restart")
-        return dict(sorted(Counter(str(mark.values.get("process")) for mark in marks).items()))
+        return _totals(Counter({str(x.values.get("process")): x.count}) for x in marks)
     num_starts = {
         process: len(metrics.marks_of(process, "start"))
         for process in metrics.marks

@@ -96,7 +96,7 @@ def draw_losses(metrics: RunMetrics, title: str, gaps: Curve = ()) -> Figure:
     and below them a row per process that was restarted. A large fleet's processes are not named.
     """
     restarts = [
-        (global_step_at(metrics, mark.time), plot_text(str(mark.values.get("process", ""))))
+        (metrics.global_step_at(mark.time), plot_text(str(mark.values.get("process", ""))))
         for mark in metrics.marks_of(FLEET, "restart")
     ]
     if (num_rows := len({name for _, name in restarts})) > _MAX_NAMED:
@@ -204,9 +204,3 @@ def _process_run_curve(
             points.append((float(step.global_step), loss_sum / num_losses))
             num_unplotted = 0
     return points
-
-
-def global_step_at(metrics: RunMetrics, time: float) -> int:
-    """Returns the global step that had been committed at a unix time."""
-    committed = [entry.global_step for entry in metrics.round_blocks if entry.time <= time]
-    return committed[-1] if committed else 0

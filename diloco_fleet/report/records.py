@@ -28,6 +28,7 @@ from decoupled_diloco.telemetry.records import (
 )
 from decoupled_diloco.telemetry.segments import end_of, read_range, split_name
 from decoupled_diloco.telemetry.summary import BATCH_LINES, Summary, batches, open_journal
+from decoupled_diloco.values.curves import Curve
 from diloco_fleet.run_files import FLEET, is_synchronizer
 
 __all__ = [
@@ -64,6 +65,7 @@ class RunMetrics:
             those that its summary kept.
         problems: messages about unreadable lines and omitted warnings.
         summaries: the older lines of each journal; empty ones for a short run.
+        timeline: see `Chronicle`; empty for journals, whose rounds have their times.
     """
 
     steps: Mapping[str, tuple[Step, ...]] = field(default_factory=dict)
@@ -72,6 +74,7 @@ class RunMetrics:
     marks: Mapping[str, tuple[Mark, ...]] = field(default_factory=dict)
     problems: tuple[str, ...] = ()
     summaries: Mapping[str, Summary] = field(default_factory=dict)
+    timeline: Curve = ()
 
     def marks_of(self, process: str, kind: str) -> tuple[Mark, ...]:
         """Returns the marks of one kind that a process left."""
@@ -90,6 +93,11 @@ class RunMetrics:
                 term = msgspec.convert(mark.values["term"], int)
                 by_term[term] = msgspec.convert(mark.values[part], kind)
         return [by_term[term] for term in sorted(by_term)]
+
+    def global_step_at(self, time: float) -> int:
+        """Returns the global step that had been committed at a unix time."""
+        committed = [entry.global_step for entry in self.round_blocks if entry.time <= time]
+        return committed[-1] if committed else 0
 
     def summary_of(self, process: str) -> Summary:
         """Returns the summary of a process, which may be empty."""

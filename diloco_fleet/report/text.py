@@ -5,11 +5,13 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
+from pathlib import Path
 from typing import Any, Final
 
 import msgspec
 
 from decoupled_diloco.codecs import AUTO, AUTO_CODECS
+from decoupled_diloco.errors import Reason
 from decoupled_diloco.files import write_file
 from decoupled_diloco.telemetry.stepping import GAP_FACTOR
 from decoupled_diloco.telemetry.summary import MAX_GAPS
@@ -19,9 +21,9 @@ from diloco_fleet.report.data_ledger import DataLedger, count_samples
 from diloco_fleet.report.figures import Report, SiteFigures
 from diloco_fleet.report.markdown import escaped, inline_code
 from diloco_fleet.report.source_names import is_stream, source_label
-from diloco_fleet.run_files import RunFiles
 
 _MAX_PROBLEMS_IN_TERMINAL: Final = 5
+_MAX_CRASHES: Final = 5
 _MAX_EVALUATIONS: Final = 4
 _MAX_OPEN_LINES: Final = 24
 
@@ -79,11 +81,15 @@ _DEFINITIONS: Final = f"""\
   further one; open samples were on lease, or waited for a new holder, when the run ended. Samples
   are given back if their learner died or left, or if its work was discarded. That includes its
   untrained reserve.
-- **restarts**: processes that the supervisor started again.
+- **restarts**: processes that were started again.
 
 Every figure covers the whole run. In a long run, all but the newest lines of each journal are
 summarized. For those, digests are not compared, and only a learner's {MAX_GAPS:,} longest gaps
 lower the uptime.
+
+A run that `diloco run` did not start is judged from its hub's chronicle. A step then ends when its
+report arrives, the training losses are the hub's, and step overhead is unknown. The chronicle may
+lack the last two seconds of a leader that died, which then count as time without merging.
 """
 
 _MAX_LOSS_RISE: Final = 0.05
@@ -94,6 +100,7 @@ _MIN_GOODPUT: Final = 0.5
 _MAX_H_FACTOR: Final = 2.0
 
 _OUTCOMES: Final = {
+    "running": "is running, and is",
     "complete": "is complete",
     "drained": "was stopped cleanly",
     "ended early": "ended early",
@@ -102,16 +109,16 @@ _OUTCOMES: Final = {
 }
 
 
-def write_report(files: RunFiles, report: Report) -> None:
-    """Writes ``report.json`` and ``report.md``.
+def write_report(path: Path, report: Report) -> None:
+    """Writes the Markdown file, and the same as JSON beside it.
 
     Raises:
         DilocoError: DISK_FULL or STORAGE_FAILED.
     """
     # JSON has no NaN and no infinity, so msgspec writes null for them.
     values = msgspec.json.format(msgspec.json.encode(report.to_dict()))
-    write_file(files.root / "report.json", values + b"\n")
-    write_file(files.report, markdown(report))
+    write_file(path.with_suffix(".json"), values + b"\n")
+    write_file(path, markdown(report))
 
 
 def markdown(report: Report) -> str:
@@ -125,9 +132,10 @@ def markdown(report: Report) -> str:
         _problems(report),
         "## Figures\n",
         markdown_table(("figure", "value"), figures),
-        f"![Curves]({PLOT})\n" if report.evaluations else "",
-        "![Losses](loss.png)\n",
+        f"![Curves]({PLOT})\n" if report.has_curves else "",
+        "![Losses](loss.png)\n" if report.has_journals else "",
         "![Learning rates](learning_rate.png)\n" if report.has_learning_rates else "",
+        _crashes(report),
         _contributions(report),
         _work(report),
         _sites(report),
@@ -147,7 +155,7 @@ def summary_lines(report: Report) -> list[str]:
     shown = report.problems[:_MAX_PROBLEMS_IN_TERMINAL]
     figures = [*_figures(report), *(("problem", problem) for problem in shown)]
     if num_more := len(report.problems) - len(shown):
-        figures.append(("more problems", f"{num_more} in report.md"))
+        figures.append(("more problems", f"{num_more} in the report"))
     width = max(len(name) for name, _ in figures)
     verdict, *reasons = judge_run(report)
     rows = (f"{name:<{width}}  {value}" for name, value in figures)
@@ -158,10 +166,15 @@ def _figures(report: Report) -> list[tuple[str, str]]:
     overhead = report.step_overhead
     accuracy = report.evaluation_accuracy
     newest = report.newest_loss
-    return [
+    of_curves = [
         *_losses(report),
         *([("newest training loss", describe_point(newest))] if newest else []),
         *_first_evaluations(report),
+    ]
+    if report.has_only_curves:
+        return of_curves
+    return [
+        *of_curves,
         *([] if accuracy is None else [("evaluation accuracy", _share(accuracy))]),
         *_tokens(report),
         ("tokens per second", _number(report.tokens_per_second)),
@@ -302,7 +315,7 @@ def _first_evaluations(report: Report) -> list[tuple[str, str]]:
     # A copy's token count is older than the run's totals, and would seem to contradict them.
     rows = [(title, describe_ends(curve)) for title, curve in report.evaluations.items()]
     if num_more := len(rows[_MAX_EVALUATIONS:]):
-        return [*rows[:_MAX_EVALUATIONS], ("more evaluations", f"{num_more} in report.md")]
+        return [*rows[:_MAX_EVALUATIONS], ("more evaluations", f"{num_more} in the report")]
     return rows
 
 
@@ -466,12 +479,34 @@ def judge_run(report: Report) -> list[str]:
         verb = "went" if is_fine else "got worse,"
         changes.append(f"The {title} {verb} from {first:.4g} to {last:.4g}.")
     outcome = describe_outcome(report.outcome)
+    since = " since" if report.first_step else ""
+    verdict = "Healthy" if is_healthy else "Needs attention"
+    all_clear = [f"No round was lost{since}, and no warning is open."]
+    if is_healthy and report.has_only_curves:
+        verdict = "Not judged"
+        all_clear = []
     return [
-        f"{'Healthy' if is_healthy else 'Needs attention'}: the run {outcome} at global step "
-        f"{report.rounds:,}.",
+        f"{verdict}: the run {outcome} at global step {report.rounds:,}.",
         *(changes or ["No loss was reported, so this says nothing about the model."]),
-        *(concerns or ["No round was lost, and no warning is open."]),
+        *([f"Only the curves are known up to global step {report.first_step:,}."] if since else []),
+        *_list_crashes(report),
+        *(concerns or all_clear),
     ]
+
+
+def _list_crashes(report: Report) -> Iterator[str]:
+    # A process's own error must not be crowded out by preemptions.
+    failed = {x.subject for x in report.warnings if x.reason == Reason.LEARNER_FAILED}
+    crashes = sorted(report.crashes, key=lambda x: x.process not in {*failed, *report.given_up})
+    yield from (f"{str(x).rstrip('.')}." for x in crashes[:_MAX_CRASHES])
+    if num_more := sum(x.count for x in crashes[_MAX_CRASHES:]):
+        yield f"Further crashes, which the report lists: {num_more:,}."
+
+
+def _crashes(report: Report) -> str:
+    rows = [(escaped(x.process), x.count, x.global_step, escaped(x.cause)) for x in report.crashes]
+    names = ("process", "times", "last at global step", "cause")
+    return _section("Crashes", markdown_table(names, rows)) if rows else ""
 
 
 def describe_outcome(outcome: str) -> str:

@@ -1,31 +1,28 @@
-"""Builds the report of a run from the files in its run directory."""
+"""Builds the report of a run, and writes it with its plots."""
 
 from __future__ import annotations
 
 import dataclasses
 import shlex
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.values.curves import Curves
-from diloco_fleet.local.settings import COMMAND_ONLY, TRAINER_ONLY, Resolved, resolve_resumed
-from diloco_fleet.report.curves import curve_files, named, read_curves, write_curves
+from diloco_fleet.report.curves import named, write_curves
+from diloco_fleet.report.evidence import Evidence, from_run_directory
 from diloco_fleet.report.figures import (
     Report,
     compute_report,
-    lowest_training_loss,
+    step_losses,
     training_losses,
 )
 from diloco_fleet.report.plots import draw_learning_rates, draw_losses, save_figure
-from diloco_fleet.report.records import RunMetrics, read_metrics
 from diloco_fleet.report.text import write_report
-from diloco_fleet.run_files import FLEET, RunFiles
+from diloco_fleet.run_files import RunFiles
 from learner_client.train.presets import preset_named
 from learner_client.train.settings import TrainSettings
-
-MAX_LINES: Final = 20_000
-"""Journal lines that a report holds in memory. It summarizes the older ones."""
 
 _PROMPT: Final = "The "
 _SAMPLE_TOKENS: Final = 300
@@ -33,69 +30,66 @@ _SAMPLE_TOKENS_OF_LARGE_MODELS: Final = 40
 
 
 def make_report(files: RunFiles) -> Report:
-    """Computes the report of a run and writes ``report.json``, ``report.md`` and its plots.
+    """Writes the report of a run directory. Raises as `from_run_directory` and `report_on`."""
+    return report_on(from_run_directory(files))
+
+
+def report_path(run: Evidence) -> Path:
+    """Returns where a report goes. In the working directory, ``report.md`` may be the user's."""
+    return Path("diloco-report.md") if run.files is None else run.files.report
+
+
+def report_on(run: Evidence, naming: Sequence[str] = ()) -> Report:
+    """Computes the report of a run, and writes it as Markdown and JSON with its plots.
+
+    Args:
+        run: what is known of it.
+        naming: the arguments that name it in a command, unless it has a run directory.
 
     Raises:
-        UsageError: CONFIG_INVALID for a damaged ``config.toml``.
         DilocoError: DISK_FULL or STORAGE_FAILED.
     """
-    resolved = resolve_resumed({}, {}, None, files.config)
-    metrics = read_metrics(files.metrics, MAX_LINES)
-    run = resolved.run.value
+    path = report_path(run)
+    metrics = run.metrics
+    curves = run.curves
     report = compute_report(
         metrics,
         run_id=run.run_id,
         num_learners=run.num_learners,
-        settings=settings_of_run(resolved),
-        outcome=_outcome(metrics),
-        sample="" if resolved.command else _sample(files, resolved.trainer.value),
+        settings=run.settings,
+        outcome=run.outcome,
     )
-    if resolved.command:
-        first, last = training_losses(metrics)
+    report = dataclasses.replace(
+        report,
+        rounds=report.rounds or run.first_step,
+        first_step=run.first_step,
+        has_journals=run.resolved is not None,
+        newest_loss=max(curves.training, default=None),
+    )
+    if run.files and run.resolved and not run.resolved.command:
+        # The shipped trainer's evaluator has a journal, and has exported the model.
+        report = dataclasses.replace(report, sample=_sample(run.files, run.resolved.trainer.value))
+    else:
+        first, last, lowest = training_losses(step_losses(metrics) or curves.losses)
+        naming = [str(run.files.root)] if run.files else naming
+        model = path.with_name("model")
         report = dataclasses.replace(
             report,
             training_loss_first=first,
             training_loss_last=last,
-            training_loss_lowest=lowest_training_loss(metrics),
-            export_command=shlex.join(
-                ["diloco", "export", str(files.root), "--out", str(files.model)]
-            ),
+            training_loss_lowest=lowest,
+            export_command=shlex.join(["diloco", "export", *naming, "--out", str(model)]),
+            evaluations=named(Curves(evaluations=curves.evaluations)),
         )
-    try:
-        curves = read_curves(curve_files(files.root))
-    except DilocoError as error:
-        curves = Curves()
-        report = dataclasses.replace(report, problems=(*report.problems, error.message))
-    report = dataclasses.replace(report, newest_loss=max(curves.training, default=None))
-    # What a user's evaluator has recorded is in no journal.
-    if resolved.command and curves.evaluations:
-        write_curves(curves, files.root)
-        evaluations = named(Curves(evaluations=curves.evaluations))
-        report = dataclasses.replace(report, evaluations=evaluations)
-    write_report(files, report)
     title = f"run {run.run_id}"
-    save_figure(draw_losses(metrics, title, curves.gaps), files.root / "loss.png")
+    if report.has_curves:
+        write_curves(curves, path.parent)
+    write_report(path, report)
+    if report.has_journals:
+        save_figure(draw_losses(metrics, title, curves.gaps), path.with_name("loss.png"))
     if report.has_learning_rates:
-        save_figure(draw_learning_rates(metrics, title), files.root / "learning_rate.png")
+        save_figure(draw_learning_rates(metrics, title), path.with_name("learning_rate.png"))
     return report
-
-
-def settings_of_run(resolved: Resolved) -> dict[str, dict[str, object]]:
-    """Returns the settings by section, without secret, unused or duplicate ones."""
-    settings = {str(x.section): dataclasses.asdict(x.value) for x in resolved.sections}
-    fleet = settings["fleet"]
-    del fleet["redis"], settings["run"]["trainer_json"]
-    for name in ("directory", "checkpoints", "snapshots"):
-        location = getattr(resolved.fleet.value, name)
-        fleet[name] = location and str(location)
-    for name in TRAINER_ONLY if resolved.command else ("command", *COMMAND_ONLY):
-        del fleet[name]
-    return settings
-
-
-def _outcome(metrics: RunMetrics) -> str:
-    ends = metrics.marks_of(FLEET, "end")
-    return str(ends[-1].values.get("outcome", "unknown")) if ends else "unknown"
 
 
 def _sample(files: RunFiles, trainer: TrainSettings) -> str:

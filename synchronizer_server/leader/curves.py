@@ -1,4 +1,4 @@
-"""Keeps the run's curves, and hands them to the store and the standbys.
+"""Keeps the run's curves and its chronicle, and hands them to the store and the standbys.
 
 No decision depends on them. They are not written on the store's runner, so no round waits for them.
 
@@ -6,7 +6,7 @@ No decision depends on them. They are not written on the store's runner, so no r
    those that only the newest round record holds.
 2. `before_commit` puts a round's loss into its record, with the recent losses that a file may still
    lack. So every published round's loss is as durable as the round.
-3. `on_round` adds that loss, and asks for a write once per full sync. `record` adds an evaluation,
+3. `on_round` adds that loss, and asks for a write every few seconds. `record` adds an evaluation,
    asks for a write, and confirms the evaluation once that has ended.
 4. One task serves these requests. It writes the newest curves, and then rests for a time that grows
    with their size. All requests that arrive meanwhile share its next write.
@@ -20,6 +20,7 @@ import logging
 import math
 import statistics
 from collections import deque
+from collections.abc import Callable
 from dataclasses import replace
 from typing import Final
 
@@ -33,6 +34,7 @@ from decoupled_diloco.values.curves import MAX_NAMES, Curves, Point, sampled
 from synchronizer_server.core.data.records import WentBack
 from synchronizer_server.core.effects import RoundSummary
 from synchronizer_server.core.roster import Learner
+from synchronizer_server.leader.chronicler import Chronicler
 from synchronizer_server.leader.dependencies import Dependencies
 from synchronizer_server.leader.fragments import Spawn
 from synchronizer_server.store.curves import CurveWriter
@@ -45,6 +47,8 @@ _LOSSES_EVERY_S: Final = 2.0
 """The shortest time between two writes for the training loss alone."""
 _POINTS_PER_S: Final = 4000
 """Bounds the rate of writing, so that no evaluator can load the disk or the link to a standby."""
+_POINTS_PER_ENTRY: Final = 4
+"""An entry of the chronicle takes about as much room as so many points."""
 _CONFIRM_S: Final = 5.0
 """An evaluation is confirmed after this time even if the store hangs."""
 
@@ -55,14 +59,18 @@ class RunCurves:
     Args:
         deps: the engine's components.
         spawn: starts a task that ends with the term.
+        is_closed: returns whether the term has ended, so that a follower may own the store.
 
     Attributes:
         current: the curves now. The object never changes, so any thread may read it.
+        chronicler: keeps the chronicle.
     """
 
-    def __init__(self, deps: Dependencies, spawn: Spawn) -> None:
+    def __init__(self, deps: Dependencies, spawn: Spawn, is_closed: Callable[[], bool]) -> None:
         self._deps = deps
         self._spawn = spawn
+        self._is_closed = is_closed
+        self.chronicler = Chronicler(deps, self.save_soon)
         self._writer = CurveWriter(deps.committer.store)
         self._first_step = deps.core.state.committed
         # Exists while a write is requested and has not begun, and is set when that write ends.
@@ -88,7 +96,8 @@ class RunCurves:
         except DilocoError as error:
             logger.error("the run's curves begin anew: %s", error.message)
             stored = Curves()
-        kept = stored.until(self._first_step)
+        self.chronicler.load(stored.chronicle)
+        kept = replace(stored, chronicle=b"").until(self._first_step)
         # Curves that are older than the last restore still have the points that it discarded.
         if went_back is not None and stored.term < restored_term:
             kept = kept.until(SnapshotName.parse(went_back.snapshot).global_step)
@@ -146,12 +155,12 @@ class RunCurves:
         point = self._committing
         return point.value if point is not None and math.isfinite(point.value) else None
 
-    def on_round(self, fragment: int) -> None:
+    def on_round(self) -> None:
         """Adds the loss of the round that was committed last, and is now published."""
         state = self._deps.core.state
         if self._committing is not None:
             self.current = self.current.with_loss(self._committing)
-        is_due = fragment == 0 and self._deps.clock() >= self._written_at + _LOSSES_EVERY_S
+        is_due = self._deps.clock() >= self._written_at + _LOSSES_EVERY_S
         if is_due or state.finished:
             self.save_soon()
 
@@ -180,6 +189,10 @@ class RunCurves:
             await is_set_within(self._next_write, _CONFIRM_S)
         return pb.RecordEvaluationResponse(dropped_names=dropped)
 
+    def with_chronicle(self) -> Curves:
+        """Returns the curves and the chronicle as they are now."""
+        return replace(self.current, chronicle=self.chronicler.encode())
+
     def sketch(self) -> pb.Curves:
         """Returns a few points of each curve, with the newest, for the status."""
         curves = self.current
@@ -191,7 +204,9 @@ class RunCurves:
 
     def save_soon(self) -> None:
         """Stores and replicates the curves in the background, if they have changed."""
-        if self.current is not self._written and self._next_write is None:
+        has_news = self.chronicler.has_news and self._deps.core.state.seeded
+        has_changed = has_news or self.current is not self._written
+        if has_changed and self._next_write is None and not self._is_closed():
             self._next_write = asyncio.Event()
             if self._write_task is None or self._write_task.done():
                 self._write_task = self._spawn(self._save())
@@ -199,13 +214,16 @@ class RunCurves:
     async def flush(self, timeout_s: float) -> None:
         """Stores the curves without a pause, at the end of the term."""
         self._is_term_ending.set()
+        self.chronicler.end_term()
         self.save_soon()
         if self._write_task is not None:
             await asyncio.wait([self._write_task], timeout=timeout_s)
 
     async def _save(self) -> None:
         while (this_write := self._next_write) is not None:
-            curves = self._written = self.current
+            self._written = self.current
+            self.chronicler.has_news = False
+            curves = self.with_chronicle()
             # A point that arrives from here on is not in `curves`, so it needs another write.
             self._next_write = None
             self._written_at = self._deps.clock()
@@ -217,4 +235,5 @@ class RunCurves:
                 self._written = Curves()  # The next request then tries again.
             this_write.set()
             num_points = len(curves.losses) + sum(map(len, curves.evaluations.values()))
+            num_points += _POINTS_PER_ENTRY * self.chronicler.num_entries
             await is_set_within(self._is_term_ending, num_points / _POINTS_PER_S)

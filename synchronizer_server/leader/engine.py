@@ -153,7 +153,7 @@ class Engine:
             handle=self.handle,
         )
         self.recoveries = Recoveries(self.send_to, deps.journal)
-        self.curves = RunCurves(deps, self.spawn)
+        self.curves = RunCurves(deps, self.spawn, lambda: self.closed)
         self.snapshots = SnapshotCoordinator(
             deps,
             self.fragments,
@@ -349,8 +349,9 @@ class Engine:
     def _publish(self, effect: fx.PublishRound) -> None:
         self.rounds.publish(effect, self.curves.round_loss)
         summary = effect.summary
-        self.curves.on_round(summary.fragment)
         assert self.layout is not None, "a round needs the layout"
+        self.curves.chronicler.on_layout(self.layout)
+        self.curves.on_round()
         self.health.on_published(summary, self.layout)
         self._site_monitor.on_published()
         if effect.summary.fragment == 0:

@@ -165,6 +165,7 @@ class JoinHandler:
             if known is None or self._needs_new_incarnation(learner_id, known):
                 known = await self._grant(learner_id, request, protocol)
                 self._remember((learner_id, request.request_id), known)
+                self._engine.curves.chronicler.on_join(request.held)
                 self.labels[learner_id] = {k[:64]: v[:256] for k, v in request.labels.items()}
                 self.releases[learner_id] = one_line(request.release)[:_MAX_RELEASE_CHARACTERS]
                 warning = self._fingerprints.warning(request)

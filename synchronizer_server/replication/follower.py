@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
 import functools
 import logging
 from collections.abc import Awaitable, Callable
@@ -171,6 +172,7 @@ class Follower:
         self._stager: RecordStager | None = None
         self._buffers: BufferReceiver | None = None
         self._file = bytearray()
+        self._chronicle = bytearray()
         self._curves: Curves | None = None
         self._has_curves = asyncio.Event()
         self._curve_writer = CurveWriter(store)
@@ -268,6 +270,7 @@ class Follower:
             self._stager = None
             self._buffers = None
             self._file.clear()
+            self._chronicle.clear()
             await channel.close()
             self._on_change()
         raise await Examiner(parse_address(address), self._security).explain(failed)
@@ -539,7 +542,7 @@ class Follower:
             case "positions":
                 return await self._take_file(response.positions, "data positions", Positions.decode)
             case "curves":
-                return await self._take_file(response.curves, "curves", decode_curves)
+                return await self._take_curves(response.curves)
             case "tensor":
                 stager.tensor(response.tensor)
                 if response.tensor.encoding.payload_bytes >= MIN_STRIPED_BYTES:
@@ -561,12 +564,20 @@ class Follower:
         if is_stalled:
             await self._write(call, pb.ReplicateRequest(offers_to_lead=offers_to_lead))
 
+    async def _take_curves(self, part: pb.PositionsPart) -> Curves | None:
+        self._chronicle += part.chronicle
+        if (curves := await self._take_file(part, "curves", decode_curves)) is None:
+            return None
+        chronicle = bytes(self._chronicle)
+        self._chronicle.clear()
+        return dataclasses.replace(curves, chronicle=chronicle)
+
     async def _take_file(
         self, part: pb.PositionsPart, what: str, decode: Callable[[bytes], T]
     ) -> T | None:
         """Returns the content of the file that a part completes."""
         self._file += part.data
-        if len(self._file) > _MAX_FILE_BYTES:
+        if len(self._file) + len(self._chronicle) > _MAX_FILE_BYTES:
             raise malformed(f"the {what} are too large")
         if not part.is_last:
             return None

@@ -479,6 +479,9 @@ class ReplicationLeader:
         curves = self._curves
         if curves is not None and curves is not sent.get("curves"):
             sent["curves"] = curves
+            for at in range(0, len(curves.chronicle), _PART_BYTES):
+                part = pb.PositionsPart(chronicle=curves.chronicle[at : at + _PART_BYTES])
+                yield pb.ReplicateResponse(curves=part)
             for part in await _parts_of(partial(encode_curves, curves)):
                 yield pb.ReplicateResponse(curves=part)
 

@@ -68,9 +68,8 @@ class AdminService(rpc.AdminServiceServicer):
         status = self.status()
         if request.lists_curves:
             async with self._listing_curves:  # One thread at most competes with the event loop.
-                status.curves.CopyFrom(
-                    await asyncio.to_thread(curves_to, self._engine.curves.current)
-                )
+                curves = self._engine.curves.with_chronicle()
+                status.curves.CopyFrom(await asyncio.to_thread(curves_to, curves))
         return status
 
     @unary

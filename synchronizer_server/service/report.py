@@ -66,6 +66,7 @@ async def _read(
                 step = request.inner_step
                 if step.HasField("loss"):
                     engine.curves.on_loss(stream.learner_id, step.loss)
+                engine.curves.chronicler.on_step(event)
                 engine.fine_tuning.observe(is_claimed=step.is_fine_tuning)
                 engine.health.on_step(event, step.signals if step.HasField("signals") else None)
                 if step.HasField("loaders"):

@@ -5,6 +5,7 @@
     PATH/group-000/buffers.bin                                 the model's buffers, if it has any
     PATH/group-000/positions.json                              the position of each data shard
     PATH/group-000/curves.json                                 training losses and evaluations
+    PATH/group-000/chronicle.json                              what a report needs besides
     PATH/group-000/first-install/                              there until a standby has a record
     PATH/group-000/log/                                        the `RangeLog` of shard 0 of 1
     PATH/group-000/term-00000001/round-0000000123.json         round record
@@ -46,7 +47,7 @@ from decoupled_diloco.fault_points import FaultPoint, reach
 from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.storage import presence
 from decoupled_diloco.storage.buffer_sets import BufferSet
-from decoupled_diloco.storage.curve_files import decode_curves, encode_curves
+from decoupled_diloco.storage.curve_files import encode_curves, read_curve_files
 from decoupled_diloco.storage.cuts import StoredCut
 from decoupled_diloco.storage.fragment_files import LogEntry
 from decoupled_diloco.storage.range_files import WHOLE, Position, RangeFile
@@ -754,7 +755,7 @@ class DiskStore:
         path = self.snapshots.curves_path(snapshot) if snapshot else self._paths.curves
         # A standby that takes over may still be writing the last curves that it received.
         with self._curves_lock, storage_errors(path):
-            return read_file(path, decode_curves) if presence.exists(path) else None
+            return read_curve_files(path) if presence.exists(path) else None
 
     def keep_curves(self, curves: Curves, snapshot: SnapshotName | None = None) -> None:
         """Replaces the curves of the store or of a pinned snapshot. It may run beside commits.
@@ -767,6 +768,8 @@ class DiskStore:
             return
         with self._curves_lock:
             write_durably(self._paths.curves, encode_curves(curves))
+            if curves.chronicle:  # A snapshot has none, so the chronicle outlasts a restore.
+                write_durably(self._paths.chronicle, curves.chronicle)
 
     # -- snapshots --------------------------------------------------------------------------------
 

@@ -34,6 +34,7 @@ class StorePaths:
         buffers: file of the model's persistent buffers.
         positions: file of the data shards' positions.
         curves: file of the run's curves.
+        chronicle: file of the run's chronicle.
         lock: the writer's lock file.
         unfinished: an empty directory that exists during the first install.
         snapshots: directory of the snapshots of the whole fleet.
@@ -47,6 +48,7 @@ class StorePaths:
         self.buffers = self.directory / names.BUFFERS_FILE
         self.positions = self.directory / names.POSITIONS_FILE
         self.curves = self.directory / names.CURVES_FILE
+        self.chronicle = self.directory / names.CHRONICLE_FILE
         self.lock = self.directory / "lock"
         self.unfinished = self.directory / "first-install"
         self.snapshots = snapshots or root / SNAPSHOTS
@@ -89,7 +91,7 @@ class StorePaths:
 
     def temporary(self) -> Iterator[Path]:
         """Files that a crash left half-written."""
-        for file in (self.buffers, self.positions, self.curves):
+        for file in (self.buffers, self.positions, self.curves, self.chronicle):
             if presence.exists(draft := file.with_name(file.name + TEMPORARY_SUFFIX)):
                 yield draft
         for directory in [self.root, *(path for _, path in self.terms())]:

@@ -56,7 +56,8 @@ def test_a_fleet_that_was_started_by_hand_has_a_report(tmp_path, monkeypatch, so
         with synchronizer() as fleet:
             fleet.engine.curves.current = CURVES
             result = CliRunner().invoke(command, [fleet.address], catch_exceptions=False)
-    assert "training loss: 4 at global step 1, 2 at 3 after 30 tokens" in result.output
+    assert "The training loss went from 4 to 2." in result.output
+    assert "2 at global step 3" in result.output
     points = json.loads((tmp_path / "curve_points.json").read_text())
     assert points[f"evaluation {NAME}"][1] == [1, 10, None]
 

@@ -18,7 +18,7 @@ from decoupled_diloco.telemetry import blocks, journal, summary
 from decoupled_diloco.telemetry.journal import Journal
 from decoupled_diloco.telemetry.segments import segments_of
 from diloco_fleet.report import records
-from diloco_fleet.report.figures import Report, compute_report, training_losses
+from diloco_fleet.report.figures import Report, compute_report, step_losses, training_losses
 from diloco_fleet.report.plots import loss_curve
 from diloco_fleet.report.records import last_round, last_step, read_metrics
 from tests.support.fleet.journals import committed, mark, step, text
@@ -112,7 +112,8 @@ def test_summarizing_while_reading_changes_no_figure(whole):
     metrics = read_metrics(whole, max_lines=1)
     assert len(metrics.steps["learner-0"]) <= 64
     assert metrics.summaries["learner-1"].bridged_s > 0
-    assert training_losses(metrics) == pytest.approx(training_losses(read_metrics(whole)), abs=0.02)
+    ends, exact = (training_losses(step_losses(x))[:2] for x in (metrics, read_metrics(whole)))
+    assert ends == pytest.approx(exact, abs=0.02)
     curve = loss_curve(metrics.step_blocks["learner-0"])
     assert (curve[0][0], curve[-1][0]) == (32, 900)
 

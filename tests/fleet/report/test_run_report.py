@@ -239,7 +239,7 @@ def test_report_files_and_picture(tmp_path: Path) -> None:
     report = compute_report(
         metrics, run_id="r", num_learners=2, settings={"run": {"quorum": 1}}, sample="The end"
     )
-    write_report(files, report)
+    write_report(files.report, report)
     save_figure(draw_losses(metrics, "r"), tmp_path / "loss.png")
 
     values = json.loads((tmp_path / "report.json").read_text(), parse_constant=pytest.fail)

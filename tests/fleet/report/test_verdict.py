@@ -9,7 +9,8 @@ import pytest
 from decoupled_diloco.values.curves import Curves, Point
 from diloco_fleet.report import curves
 from diloco_fleet.report.text import judge_run, markdown, summary_lines
-from tests.support.fleet.journals import account, report_from
+from tests.support.fleet.journals import account, mark, report_from
+from tests.support.messages import mentions
 
 HEALTHY = replace(
     report_from({"run": {"sync_interval": 12}}),
@@ -87,6 +88,22 @@ def test_a_loss_around_zero_may_swing_but_not_diverge(losses, is_healthy):
     curve = tuple(Point(step, step, loss) for step, loss in enumerate(losses))
     for change in (training, {"evaluations": {"evaluation loss": curve}}):
         assert judge_run(replace(HEALTHY, **change))[0].startswith("Healthy") == is_healthy
+
+
+def test_the_verdict_lists_each_crash_with_its_cause_and_no_clean_end():
+    def ended(process, exit_code, state="waiting", **values):
+        return mark("exit", 1.0, process=process, exit_code=exit_code, state=state, **values)
+
+    ends = [
+        *[ended("learner-0", -11)] * 5,
+        ended("evaluator", 1, "failed", detail=": KeyError: 'x'"),
+        ended("learner-1", 143),
+        ended("learner-1", -9, "stopped"),
+    ]
+    verdict = judge_run(replace(HEALTHY, crashes=report_from(fleet=ends).crashes))
+    first, second = (x for x in verdict if "went down" in x)
+    assert mentions(first, "learner-0", "5 times", "SIGSEGV")
+    assert mentions(second, "evaluator", "KeyError: 'x'")
 
 
 def test_the_page_has_the_outcome_and_a_row_for_each_figure():

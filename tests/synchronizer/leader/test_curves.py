@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import threading
+from dataclasses import replace
 from functools import reduce
 
 import pytest
@@ -34,7 +35,7 @@ async def test_a_standby_stores_the_curves_and_each_later_version():
         led.leader.send_curves(LARGE)
         async with Standby().following(led.address) as standby:
             await until(lambda: standby.store.read_curves() == LARGE)
-            led.leader.send_curves(later := LARGE.until(3))
+            led.leader.send_curves(later := replace(LARGE.until(3), chronicle=b"x" * 70_000))
             await until(lambda: standby.store.read_curves() == later)
             assert not standby.errors
 
