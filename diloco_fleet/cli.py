@@ -18,6 +18,7 @@ _SECTIONS: Final[Mapping[str, Mapping[str, str]]] = {
         "status": "Show the current state of a run, or where it stopped.",
         "export": "Write the shared model of a run as safetensors.",
         "report": "Judge a run, and write its report.",
+        "compare": "Draw the losses of several runs, and list the settings in which they differ.",
         "doctor": "Check whether this machine can take part in a fleet, without joining it.",
     },
     "Set up a fleet on several machines": {

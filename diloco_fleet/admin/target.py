@@ -75,6 +75,13 @@ RUN_HELP: Final = (
 )
 
 
+namespace_option = click.option(
+    "--namespace",
+    help=f"Kubernetes namespace of the fleet; alone, it uses the current context [default: "
+    f"{NAMESPACE}]",
+)
+
+
 def arguments_for(place: Place) -> list[str]:
     """Returns the arguments that name a place in a command."""
     if not isinstance(place, Clusters):
@@ -88,11 +95,7 @@ def fleet_flags(command: F) -> F:
         click.option("--run-dir", type=click.Path(path_type=Path), help="RUN as a folder"),
         click.option("--address", type=ADDRESSES, help="RUN as addresses"),
         click.option("--context", multiple=True, help="RUN as a context; may be repeated"),
-        click.option(
-            "--namespace",
-            help=f"Kubernetes namespace of the fleet; alone, it uses the current context [default: "
-            f"{NAMESPACE}]",
-        ),
+        namespace_option,
     )
     command = security_options(command)
     for option in reversed(options):

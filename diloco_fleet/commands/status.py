@@ -60,7 +60,7 @@ def command(as_json: bool, watch: bool, **flags: object) -> int:
             raise
         if stop.outcome == "unknown" and error.reason is Reason.UNAVAILABLE:
             click.echo(printable(error.message), err=True)
-    values = {"status": None, "synchronizers": [], "stopped": dataclasses.asdict(stop)}
+    values = {"status": None, "synchronizers": (), "stopped": dataclasses.asdict(stop)}
     click.echo(json.dumps(values, indent=2) if as_json else printable(stop.describe(place)))
     return CATALOGUE[Reason.UNAVAILABLE].exit_code
 

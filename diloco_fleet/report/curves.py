@@ -12,12 +12,10 @@ from decoupled_diloco.files import write_file
 from decoupled_diloco.storage.curve_files import read_curve_files, rows_of
 from decoupled_diloco.storage.store_format import CURVES_FILE, group_name
 from decoupled_diloco.values.curves import Curve, Curves, Point, rank_name
-from diloco_fleet.report.plots import mark_gaps, new_figure, plot_text, save_figure
+from diloco_fleet.report.plots import mark_gaps, new_figure, plot_text, plotted_values, save_figure
 
 PLOT: Final = "curves.png"
 _MAX_PLOTTED: Final = 12
-_LARGEST: Final = 1e100
-"""Matplotlib cannot scale an axis to the largest floats."""
 
 
 def curve_files(folder: Path) -> list[Path]:
@@ -81,7 +79,7 @@ def write_curves(curves: Curves, folder: Path) -> None:
         figure.suptitle(f"{len(plotted)} of {len(titled)} curves; curve_points.json has all")
     for number, (title, curve) in enumerate(plotted, 1):
         axes = figure.add_subplot(num_rows, num_columns, number)
-        values = [x.value if abs(x.value) < _LARGEST else math.nan for x in curve]
+        values = plotted_values(curve)
         axes.plot([x.global_step for x in curve], values, marker="." if len(curve) < 64 else "")
         mark_gaps(axes, curve)
         axes.set(title=plot_text(title), xlabel="global step")

@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import Any, Final
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.storage.chronicle import Activity, Chronicle
 from decoupled_diloco.telemetry.blocks import StepBlock
-from decoupled_diloco.telemetry.chronicle import Activity, Chronicle
 from decoupled_diloco.telemetry.summary import Summary
 from decoupled_diloco.values.curves import Curves
 from diloco_fleet.local.settings import COMMAND_ONLY, TRAINER_ONLY, Resolved, resolve_resumed

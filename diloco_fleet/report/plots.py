@@ -29,6 +29,7 @@ _MAX_NAMED: Final = 10
 _SMOOTHING_WINDOW_SHARE: Final = 0.02
 _MIN_SMOOTHING_WINDOW: Final = 5
 _MAX_SMOOTHING_WINDOW: Final = 1000
+_LARGEST: Final = 1e100
 _BREAK: Final = (math.nan, math.nan)
 
 
@@ -71,6 +72,11 @@ def new_figure(width: float, height: float) -> Figure:
 def plot_text(text: str) -> str:
     """Escapes a name, so that Matplotlib does not read the part between two ``$`` as a formula."""
     return printable(text).replace("$", r"\$")
+
+
+def plotted_values(curve: Curve) -> list[float]:
+    """Returns the values without the largest floats, to which Matplotlib cannot scale an axis."""
+    return [x.value if abs(x.value) < _LARGEST else math.nan for x in curve]
 
 
 def save_figure(figure: Figure, path: Path) -> None:

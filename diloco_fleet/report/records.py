@@ -142,15 +142,20 @@ def read_metrics(folder: Path, max_lines: int | None = None) -> RunMetrics:
         DilocoError: STORAGE_FAILED when a file cannot be read.
     """
     processes = _processes(folder)
-    journals = {}
-    for process in sorted(processes, key=lambda name: (is_synchronizer(name), name)):
-        path = folder / f"{process}{_SUFFIX}"
-        with storage_errors(path, "reading"), open_journal(path) as (summary, all_lines):
-            lines: Iterable[Line] = all_lines
-            if max_lines is not None:
-                lines = _newest(lines, max_lines // len(processes), summary)
-            journals[process] = (summary, parse_lines(lines, process, summary.num_starts))
-    return _combine(journals)
+    share = max_lines and max_lines // max(len(processes), 1)
+    ordered = sorted(processes, key=lambda name: (is_synchronizer(name), name))
+    return _combine({x: _read(folder / f"{x}{_SUFFIX}", x, share) for x in ordered})
+
+
+def read_journal(path: Path, max_lines: int) -> RunMetrics:
+    """Like `read_metrics` for a single journal, whose process gets the name of the file."""
+    return _combine({path.name: _read(path, path.name, max_lines)})
+
+
+def _read(path: Path, process: str, max_lines: int | None) -> tuple[Summary, Records]:
+    with storage_errors(path, "reading"), open_journal(path) as (summary, all_lines):
+        lines = all_lines if max_lines is None else _newest(all_lines, max_lines, summary)
+        return summary, parse_lines(lines, process, summary.num_starts)
 
 
 def parse_metrics(texts: Mapping[str, str]) -> RunMetrics:

@@ -17,8 +17,8 @@ import msgspec
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import wall
 from decoupled_diloco.layout import Layout
+from decoupled_diloco.storage.chronicle import Activity, Chronicle
 from decoupled_diloco.telemetry.blocks import RoundBlock
-from decoupled_diloco.telemetry.chronicle import Activity, Chronicle
 from decoupled_diloco.telemetry.records import Mark, Round
 from decoupled_diloco.telemetry.stepping import GAP_FACTOR, bridge_gaps, length, union
 from decoupled_diloco.telemetry.waits import Waits

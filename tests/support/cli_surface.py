@@ -75,5 +75,6 @@ SURFACE = {
     + SECURITY,
     "generate": "--run-dir --model --prompt --tokens --temperature --top-k --seed",
     "report": "--tracker --watch --run-dir --address " + CLUSTER + SECURITY,
+    "compare": "--out --namespace " + SECURITY,
     "version": "",
 }

@@ -12,7 +12,7 @@ import pytest
 
 from benchmarks.harness.polling import until
 from decoupled_diloco.errors import Reason
-from decoupled_diloco.telemetry.chronicle import Chronicle
+from decoupled_diloco.storage.chronicle import Chronicle
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
 from diloco_fleet.report import curves

@@ -1,0 +1,168 @@
+"""Sets the losses and settings of several runs side by side."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from itertools import accumulate
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+import numpy as np
+
+from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.telemetry.blocks import StepBlock
+from decoupled_diloco.telemetry.stepping import clip, length
+from decoupled_diloco.values.curves import Curve, Point, averaged, rank_name
+from diloco_fleet.report.evidence import MAX_LINES, Evidence
+from diloco_fleet.report.figures import training_losses, training_windows
+from diloco_fleet.report.lineage import final_blocks, leaderships
+from diloco_fleet.report.plots import new_figure, plot_text, plotted_values
+from diloco_fleet.report.records import read_journal
+
+if TYPE_CHECKING:
+    from matplotlib.figure import Figure
+
+_MAX_POINTS: Final = 128
+"""Losses are averaged down to this, so that every run is smoothed alike."""
+_OWN_TO_A_RUN: Final = frozenset({"run_id", "port"})
+_UNITS: Final = (("hours", 3600.0), ("minutes", 60.0), ("seconds", 1.0))
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Compared:
+    """One run in a comparison.
+
+    Attributes:
+        name: what the user has called it.
+        training: its training loss.
+        held_out: its evaluator's first loss; empty without one.
+        seconds: the training time up to some global steps, which ascend.
+        settings: those that are known, by name.
+    """
+
+    name: str
+    training: Curve
+    held_out: Curve = ()
+    seconds: Mapping[int, float]
+    settings: Mapping[str, object]
+
+    def seconds_at(self, global_step: int) -> float:
+        """Returns the training time up to a global step; NaN if it is unknown."""
+        if not self.seconds:
+            return math.nan
+        steps = list(self.seconds)
+        return float(np.interp(global_step, steps, list(self.seconds.values()), left=math.nan))
+
+
+def of_fleet(name: str, run: Evidence) -> Compared:
+    """Takes the hub's curves. The time between two sessions does not count."""
+    metrics = run.metrics
+    times = {x.global_step: x.value for x in metrics.timeline} or {
+        x.global_step: x.time for x in final_blocks(metrics.round_blocks, leaderships(metrics))
+    }
+    windows = training_windows(metrics)
+    seconds = {step: length(clip(windows, (-math.inf, time))) for step, time in times.items()}
+    losses = sorted(
+        (x for x in run.curves.evaluations if x.lower().endswith("loss")), key=rank_name
+    )
+    return Compared(
+        name=name,
+        training=run.curves.training,
+        held_out=run.curves.evaluations[losses[0]] if losses else (),
+        seconds={run.first_step: 0.0} | seconds if windows else {},
+        settings={key: x for section in run.settings.values() for key, x in section.items()},
+    )
+
+
+def of_lone_script(name: str, journal: Path) -> Compared:
+    """Reads a learner's journal, whose inner steps take the place of global steps.
+
+    Raises:
+        UsageError: RUN_NOT_FOUND if it has no steps.
+        DilocoError: STORAGE_FAILED.
+    """
+    blocks: list[StepBlock] = []
+    for block in read_journal(journal, MAX_LINES).step_blocks.get(journal.name, ()):
+        # A script that starts anew, or from a checkpoint, appends to the same journal.
+        if blocks and blocks[-1].process_run != block.process_run:
+            blocks = [x for x in blocks if x.global_step < block.global_step]
+        blocks.append(block)
+    if not blocks:
+        why = f"{journal} has no steps; give the DILOCO_JOURNAL of a script that has trained alone"
+        raise UsageError(Reason.RUN_NOT_FOUND, why, path=journal)
+    steps = list(accumulate(x.count for x in blocks))
+    tokens = accumulate(x.num_tokens for x in blocks)
+    return Compared(
+        name=name,
+        training=tuple(
+            Point(step, num_tokens, x.loss_sum / x.num_losses, x.num_losses)
+            for step, num_tokens, x in zip(steps, tokens, blocks, strict=True)
+            if x.num_losses
+        ),
+        seconds=dict(zip(steps, accumulate(x.step_s for x in blocks), strict=True)),
+        settings={"num_learners": "alone"},
+    )
+
+
+def list_figures(runs: Sequence[Compared]) -> Iterator[list[str]]:
+    """Yields the title of each figure, and then its value in every run."""
+
+    def row(title: str, value: Callable[[Compared], float | None], form: str = ".4g") -> list[str]:
+        return [title, *("-" if (x := value(run)) is None else format(x, form) for run in runs)]
+
+    ends = [x.training[-1].num_tokens for x in runs if x.training]
+    yield row("tokens", lambda x: x.training[-1].num_tokens if x.training else None, ",")
+    yield row("training time, s", lambda x: max(x.seconds.values(), default=None), ",.1f")
+    yield row("training loss at the end", lambda x: _loss_after(x, math.inf))
+    if len(set(ends)) > 1:
+        yield row(f"training loss after {min(ends):,} tokens", lambda x: _loss_after(x, min(ends)))
+    yield row("held-out loss at the end", lambda x: x.held_out[-1].value if x.held_out else None)
+
+
+def _loss_after(run: Compared, num_tokens: float) -> float | None:
+    return training_losses(tuple(x for x in run.training if x.num_tokens <= num_tokens))[1]
+
+
+def list_differences(runs: Sequence[Compared]) -> Iterator[list[str]]:
+    """Yields the name of each setting that has several values, and then those; "-" if unknown."""
+    for name in dict.fromkeys(name for run in runs for name in run.settings):
+        values = {n: _spelled(x.settings[name]) for n, x in enumerate(runs) if name in x.settings}
+        if len(set(values.values())) > 1 and name not in _OWN_TO_A_RUN:
+            yield [name, *(values.get(n, "-") for n in range(len(runs)))]
+
+
+def _spelled(value: object) -> str:
+    return " ".join(map(str, value)) if isinstance(value, tuple | list) else str(value)
+
+
+def draw_comparison(runs: Sequence[Compared]) -> Figure:
+    """Returns the losses over tokens and over time. A run has one colour throughout."""
+    rows = {"training loss": [_smoothed(x.training) for x in runs]}
+    if any(x.held_out for x in runs):
+        rows["held-out loss"] = [x.held_out for x in runs]
+    longest_s = max((x for run in runs for x in run.seconds.values()), default=0.0)
+    unit, unit_s = next((x for x in _UNITS if longest_s > 2 * x[1]), _UNITS[-1])
+    figure = new_figure(11, 0.4 + 3.8 * len(rows))
+    grid = figure.subplots(len(rows), 2, sharex="col", sharey="row", squeeze=False)
+    for (title, curves), (by_tokens, by_time) in zip(rows.items(), grid, strict=True):
+        for index, (run, curve) in enumerate(zip(runs, curves, strict=True)):
+            values = plotted_values(curve)
+            style = {"color": f"C{index}", "marker": "." if len(curve) < 32 else ""}
+            by_tokens.plot([x.num_tokens for x in curve], values, **style)
+            by_time.plot([run.seconds_at(x.global_step) / unit_s for x in curve], values, **style)
+        by_tokens.set_ylabel(title)
+    for axes in grid.flat:
+        axes.grid(visible=True, alpha=0.3)
+    grid[-1][0].set_xlabel("tokens")
+    grid[-1][1].set_xlabel(f"training time ({unit})")
+    names = [plot_text(x.name) for x in runs]
+    figure.legend(grid[0][0].lines, names, loc="outside upper center", ncols=min(len(runs), 4))
+    return figure
+
+
+def _smoothed(curve: Curve) -> Curve:
+    """A point that is not finite stays, and so breaks the line."""
+    finite = averaged(tuple(x for x in curve if not math.isnan(x.value)), _MAX_POINTS)
+    return tuple(sorted((*finite, *(x for x in curve if math.isnan(x.value)))))

@@ -1,0 +1,95 @@
+"""`diloco compare` sets fleets and a script that trained alone side by side."""
+
+from __future__ import annotations
+
+import math
+import shutil
+from pathlib import Path
+
+import pytest
+import torch
+
+from decoupled_diloco.storage.curve_files import encode_curves
+from decoupled_diloco.values.curves import Curves, Point
+from diloco_fleet.commands import compare
+from diloco_fleet.run_files import RunFiles
+from learner_client import Learner
+from tests.support.fleet.command_line import diloco, output_of, refused
+from tests.support.fleet.journals import committed, mark, step, text
+
+
+@pytest.fixture(autouse=True)
+def figures(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    drawn = []
+    monkeypatch.setattr(compare, "save_figure", lambda figure, _: drawn.append(figure))
+    return drawn
+
+
+def write_run(name, sync_interval, losses):
+    """Each round takes a second and 100 tokens. The run rests for a day after its second round."""
+    files = RunFiles(Path("runs", name))
+    files.metrics.mkdir(parents=True)
+    files.config.write_text(f'[run]\nrun_id = "{name}"\nsync_interval = {sync_interval}\n')
+    times = {n: n + (86_400.0 if n > 2 else 0.0) for n in range(1, len(losses) + 1)}
+    files.metrics_of("fleet").write_text(text(mark("start", 0.0), mark("start", 86_400.0)))
+    files.metrics_of("learner-0").write_text(text(*(step(x, n) for n, x in times.items())))
+    rounds = (committed(x, n, "0", "0") for n, x in times.items())
+    files.metrics_of("synchronizer").write_text(text(*rounds))
+    curves = Curves(term=1).with_evaluation(0, 0, {"loss": 9.0, "accuracy": 0.1})
+    for n, loss in enumerate(losses, 1):
+        curves = curves.with_loss(Point(n, 100 * n, loss))
+    curves = curves.with_evaluation(len(losses), 100 * len(losses), {"loss": losses[-1] + 0.5})
+    (files.store / "group-000").mkdir(parents=True)
+    (files.store / "group-000/curves.json").write_bytes(encode_curves(curves))
+
+
+def rows_of(*runs):
+    return [" ".join(line.split()) for line in output_of("compare", *runs).splitlines()]
+
+
+def test_two_runs_are_drawn_over_tokens_and_training_time_with_what_differs(figures):
+    write_run("short", 12, [4.0, 3.0, 2.5])
+    write_run("long", 24, [4.0, math.nan, 3.0, 2.0])
+    assert rows_of("short", "runs/long") == [
+        "short runs/long",
+        "tokens 300 400",
+        "training time, s 3.0 4.0",
+        "training loss at the end 2.5 2",
+        "training loss after 300 tokens 2.5 3",
+        "held-out loss at the end 3 2.5",
+        "sync_interval 12 24",
+        "written: compare.png",
+    ]
+    by_tokens, by_time, held_out, _ = (axes.lines for axes in figures[0].axes)
+    assert by_tokens[0].get_xydata().tolist() == [[100, 4.0], [200, 3.0], [300, 2.5]]
+    assert list(by_time[1].get_xdata()) == [1.0, 2.0, 3.0, 4.0]
+    assert math.isnan(by_time[1].get_ydata()[1])
+    assert held_out[1].get_xydata().tolist() == [[0, 9.0], [400, 2.5]]
+
+
+def train_alone(losses):
+    model = torch.nn.Sequential(*(torch.nn.Linear(4, 4) for _ in range(3)))
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    with Learner(model, optimizer, tokens_per_step=50) as learner:
+        for loss in losses:
+            model(torch.ones(4)).sum().backward()
+            learner.record_loss(loss)
+            optimizer.step()
+
+
+def test_a_lone_scripts_last_run_stands_beside_a_hubs_store(figures, monkeypatch):
+    monkeypatch.setenv("DILOCO_JOURNAL", "alone.jsonl")
+    train_alone([9.0] * 5)
+    train_alone([3.0, 2.0, 1.0])
+    shutil.copytree(Path(__file__).parents[2] / "compatibility/chronicle-1", "store/group-000")
+    assert {"tokens 150 768", "num_learners alone 1"} <= set(rows_of("alone.jsonl", "store"))
+    by_tokens, by_time = (axes.lines for axes in figures[0].axes)
+    assert by_tokens[0].get_xydata().tolist() == [[50, 3.0], [100, 2.0], [150, 1.0]]
+    assert list(by_time[1].get_xdata()[3:5]) == [4.0, 9.0], "a crash has cost four seconds"
+
+
+def test_what_is_no_run_is_refused():
+    Path("notes.txt").write_text("hello\n")
+    refused(diloco("compare", "notes.txt"), "RUN_NOT_FOUND", "DILOCO_JOURNAL")
+    refused(diloco("compare", "."), "RUN_NOT_FOUND", "no run")
