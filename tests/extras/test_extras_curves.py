@@ -10,6 +10,7 @@ from tensorboard.backend.event_processing.event_accumulator import EventAccumula
 from decoupled_diloco.storage.curve_files import encode_curves
 from decoupled_diloco.values.curves import Curves, Point
 from diloco_fleet.commands import report
+from diloco_fleet.report import writing
 
 pytestmark = pytest.mark.release
 
@@ -17,7 +18,7 @@ pytestmark = pytest.mark.release
 def test_a_second_report_replaces_the_abandoned_points(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("WANDB_MODE", "offline")
-    monkeypatch.setattr(report, "write_curves", lambda *_: None)
+    monkeypatch.setattr(writing, "write_curves", lambda *_: None)
     curves = Curves(losses=(Point(1, 10, 4.0), Point(5, 50, 3.0)))
     curves = curves.with_evaluation(0, 0, {"x": 2}).with_evaluation(5, 50, {"x": 1})
     for stored, kinds in ((curves, ["wandb"]), (curves.until(1), [])):

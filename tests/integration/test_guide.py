@@ -95,7 +95,7 @@ def test_two_sites_train_over_tls_and_the_model_is_exported(clone):
         block_with(words, by_hand)
         for words in ("diloco-synchronizer serve", "diloco-learner train")
     )
-    watch = block_with("diloco status --address", runbook) + export
+    watch = block_with("diloco status $HUB", runbook) + export
     issue, _, serve = hub.partition("\n")
     run_shell(issue, clone, HUB="localhost")
     rehearsal = re.search(r"`(PET_STANDALONE[^`]*)`", by_hand)[1]
@@ -126,7 +126,7 @@ def test_the_tasks_of_the_runbook_work_on_a_fleet_that_was_started_by_hand(clone
         "--store", "--snapshot-every 100 --keep-snapshots 1000 --store"
     )
     as_hub = serve.partition("diloco-synchronizer")[0]
-    show = block_with("diloco status --address", runbook)
+    show = block_with("diloco status $HUB", runbook)
     as_operator = show.partition("diloco status")[0]
     variables = {"HUB": "localhost", "PET_STANDALONE": "1", "PET_NPROC_PER_NODE": "1"}
     (clone / "held_out.py").write_text(blocks(runbook)[0])
