@@ -92,10 +92,12 @@ class RunCurves:
         """Reads the stored curves, and drops the points of discarded rounds; blocks."""
         restored_term = went_back.term if went_back else 0
         try:
-            stored = self._deps.committer.store.read_curves() or Curves()
+            stored = self._deps.committer.store.read_curves()
         except DilocoError as error:
             logger.error("the run's curves begin anew: %s", error.message)
-            stored = Curves()
+            stored = None
+        # Curves without a point are false, and may still have a chronicle.
+        stored = Curves() if stored is None else stored
         self.chronicler.load(stored.chronicle)
         kept = replace(stored, chronicle=b"").until(self._first_step)
         # Curves that are older than the last restore still have the points that it discarded.

@@ -1,9 +1,10 @@
-"""A standby that takes over knows the loss of every published round."""
+"""A standby that takes over knows the loss of every published round, and the run's chronicle."""
 
 from __future__ import annotations
 
 import pytest
 
+from decoupled_diloco.storage.chronicle import Chronicle
 from synchronizer_server.leader.curves import RunCurves
 from tests.simulation.simulation_scenarios import directed_fleet
 
@@ -23,3 +24,16 @@ def test_the_successor_has_the_whole_curve_twice_in_a_row(num_rounds, monkeypatc
             fleet.until(lambda x=standby: x.engine and x.engine.curves.current)
             assert standby.engine.curves.current.losses[: len(published)] == published
             leader.start()
+
+
+def test_the_successor_continues_the_chronicle_and_notes_the_crash():
+    with directed_fleet(0, num_learners=2, quorum=1) as fleet:
+        leader, standby = fleet.until_healthy()
+        state = leader.engine.core.state
+        wanted = state.committed + 24
+        fleet.until(lambda: state.committed >= wanted)
+        leader.kill()
+        fleet.until(lambda: standby.engine and standby.engine.core.state.committed > wanted + 3)
+        chronicle = Chronicle.decode(standby.engine.curves.with_chronicle().chronicle)
+        assert (chronicle.first_step, chronicle.rounds[0].term) == (0, state.term)
+        assert [x.values["process"] for x in chronicle.marks["exit"].values()] == ["synchronizer"]
