@@ -584,7 +584,10 @@ def train_to_the_end(address: str, ranks_with_batches: list[int]) -> list:
     model = spread("fsdp")
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
     options = {} if dist.get_rank() else {"address": address, "learner_id": "island"}
-    with Island(model, optimizer, tokens_per_step=1, **options) as island:
+    with (
+        mock.patch("learner_client.island.data._GATHERING_S", 2.0),
+        Island(model, optimizer, tokens_per_step=1, **options) as island,
+    ):
         if dist.get_rank() in ranks_with_batches:
             for _ in island.batches([0]):
                 train(model, optimizer)
