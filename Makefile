@@ -46,9 +46,8 @@ RELEASE_PARTS := test-release-suite test-release-integrations test-services test
 	test-lowest test-newest test-lowest-torch test-newest-python \
 	storm load fuzz docs test-slurm test-containers test-k8s
 PROTOS := $(wildcard protos/decoupled_diloco/v1/*.proto)
-KERNELS := setup.py $(wildcard decoupled_diloco/kernels/*.[ch])
 
-$(STAMP): pyproject.toml requirements.lock scripts/setup.sh scripts/setup_environment.py $(KERNELS)
+$(STAMP): pyproject.toml requirements.lock scripts/setup.sh scripts/setup_environment.py
 	@scripts/setup.sh --venv $(VENV) --torch $(TORCH) $(if $(filter undefined,$(origin TORCH_INDEX)),,--index '$(TORCH_INDEX)')
 	@touch $@
 
@@ -63,7 +62,7 @@ help:
 	@echo 'make test         the fast tests; ARGS="PATH" or ARGS="-k NAME" runs tests of any tier'
 	@echo 'make lint         ruff, mypy, import-linter and buf'
 	@echo 'make docs         write the tables in docs/, and build the site with the API reference into artifacts/site/'
-	@echo 'make clean        remove the environment, the compiled kernels and all caches; runs/ stays'
+	@echo 'make clean        remove the environment and all caches; runs/ stays'
 	@echo
 	@echo 'Further tests:'
 	@echo 'make test-fleets  the tests with fleets of real processes, and other slow ones'
@@ -98,7 +97,7 @@ help:
 	@echo 'Builds and generated files:'
 	@echo 'make audit        why every pinned package is there, advisories, bills of materials: artifacts/'
 	@echo 'make images       build the container images of compose/ (decoupled-diloco/NAME:dev)'
-	@echo 'make kernels      compile the C kernels again, for example after installing a compiler'
+	@echo 'make environment  only set up .venv, as every other target does first'
 	@echo 'make protos       regenerate decoupled_diloco/v1/ after a change of a .proto'
 	@echo 'make released-protos   record the protobuf messages of a release; make lint compares with them'
 	@echo 'make manifests    copy the settings and the version into the chart and the Dockerfile'
@@ -324,10 +323,8 @@ fuzz: $(STAMP)
 load: $(STAMP)
 	@$(BIN)/python -u -m benchmarks.proofs.load --seconds 60 --no-write $(ARGS)
 
-.PHONY: kernels
-kernels:
-	@rm -f $(STAMP)
-	@$(MAKE) --silent --no-print-directory $(STAMP)
+.PHONY: environment
+environment: $(STAMP)
 
 .PHONY: protos
 protos: $(STAMP)
@@ -413,5 +410,4 @@ lock-integrations: $(STAMP)
 .PHONY: clean
 clean:
 	@rm -rf $(VENV) $(LAYER) .peers .make artifacts build dist *.egg-info .coverage .hypothesis .mypy_cache .pytest_cache .ruff_cache
-	@rm -f decoupled_diloco/kernels/*.so
 	@find . -name __pycache__ -type d -not -path './runs/*' -prune -exec rm -rf {} +

@@ -88,6 +88,12 @@ def pytest_collection() -> Generator[None, object, object]:
         gc.enable()
 
 
+def pytest_collection_finish() -> None:
+    """Loads the kernels as a process does at its start, so that no time limit includes that."""
+    if kernels := sys.modules.get("decoupled_diloco.kernels"):
+        kernels.load()
+
+
 @pytest.hookimpl(tryfirst=True)  # before the fixtures of every scope
 def pytest_runtest_setup(item: pytest.Item) -> None:
     """Seeds the global generators, so that a test's numbers do not depend on the tests before."""

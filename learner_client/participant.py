@@ -20,6 +20,7 @@ from typing import Final, Self, TypeVar
 import torch
 from torch.optim import LBFGS, Optimizer
 
+from decoupled_diloco import kernels
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.endings import SCRIPT_ENDED, RunProgress
@@ -107,6 +108,7 @@ class Participant(ABC):
         optimizers: Sequence[Optimizer],
         rank: int = 0,
     ) -> None:
+        kernels.load()  # before the join, so that no step or round waits for the compiler
         self._options = options
         self._hooks = hooks
         self._schedule = schedule

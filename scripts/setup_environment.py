@@ -19,7 +19,6 @@ import shutil
 import site
 import subprocess
 import sys
-import sysconfig
 import tempfile
 import tomllib
 import urllib.error
@@ -30,7 +29,6 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
 LOCK = ROOT / "requirements.lock"
-KERNELS = ROOT / "decoupled_diloco" / "kernels"
 CHOICE_FILE = "diloco-torch"
 CPU_INDEX = "https://download.pytorch.org/whl/cpu"
 PROBE_TIMEOUT_S = 5.0
@@ -169,24 +167,8 @@ def without_torch(lock: Path) -> Iterator[str]:
 
 
 def install_project(python: Path) -> None:
-    """Installs the project in place, which compiles the kernels if that is possible."""
-    # A failed compilation would otherwise leave the kernels of older sources in use.
-    for stale in KERNELS.glob("*.so"):
-        stale.unlink()
+    """Installs the project in place."""
     pip(python, "--no-deps", "--no-build-isolation", "--editable", str(ROOT))
-    if not any(KERNELS.glob("*.so")):
-        say(f"using the slower NumPy kernels, because {why_not_compiled()}")
-
-
-def why_not_compiled() -> str:
-    """Returns the likely reason why the kernels were not compiled, and the remedy."""
-    compiler = (os.environ.get("CC") or sysconfig.get_config_var("CC") or "cc").split()[0]
-    if shutil.which(compiler) is None:
-        return f"the C compiler {compiler} is missing; install it and run `make kernels`"
-    if not Path(sysconfig.get_path("include"), "Python.h").exists():
-        package = f"libpython{sysconfig.get_python_version()}-dev"
-        return f"Python.h is missing; install it ({package} on Debian) and run `make kernels`"
-    return f"{compiler} failed; `REQUIRE_C_KERNELS=1 make kernels` shows its errors"
 
 
 def probe_cpu_index() -> str:

@@ -21,7 +21,7 @@ import click
 
 from decoupled_diloco import open_files
 from decoupled_diloco.errors import EXIT_OK, EXIT_TERMINATED, DilocoError, Reason, UsageError
-from decoupled_diloco.kernels import NUMPY_REMEDY, this_platform, use_threads
+from decoupled_diloco.kernels import backend, linalg, this_platform, use_threads
 from decoupled_diloco.rpc.channel import (
     Address,
     check_target,
@@ -513,12 +513,12 @@ async def _until_stopped(serving: Awaitable[None]) -> int:
 
 
 def _prepare_process(settings: ServerSettings, run: RunSettings | None = None) -> None:
-    """Sets up the limits, the allocator and the kernels, and warns if these are the slow ones."""
+    """Sets up the limits, the allocator and the kernels, so that no round waits for them."""
     open_files.raise_limit()
     tune_allocator(one_heap=True)
     use_threads(threads_for(settings.threads, run) if run else settings.threads or 1)
-    if this_platform().kernels != "C":
-        logger.warning("merging with NumPy: %s", NUMPY_REMEDY)
+    backend.load()
+    linalg.load()
 
 
 def _tape_options(settings: ServerSettings) -> TapeOptions | None:

@@ -67,36 +67,18 @@ jobs:
         with:
           python-version: "3.11"
       - run: make run ARGS="--name first --learners 2 --global-steps 48"
-        env:
-          REQUIRE_C_KERNELS: "1"
       - run: .venv/bin/diloco export runs/first --out model
       - name: Check that no process has logged a traceback
         run: if grep -r -A 30 Traceback runs/first/logs; then exit 1; fi
 
-  sdist:
-    runs-on: ubuntu-24.04
-    timeout-minutes: 10
-    steps:
-      - uses: actions/checkout@v5
-        with:
-          persist-credentials: false
-      - run: pipx run build --sdist
-      - uses: actions/upload-artifact@v7
-        with:
-          name: sdist
-          path: dist/*.tar.gz
-          if-no-files-found: error
-
   wheel:
-    name: wheel (${{ matrix.arch }})
+    name: wheel (${{ matrix.runner }})
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 20
     strategy:
       fail-fast: false
       matrix:
-        include:
-          - { arch: x86_64, runner: ubuntu-24.04 }
-          - { arch: aarch64, runner: ubuntu-24.04-arm }
+        runner: [ubuntu-24.04, ubuntu-24.04-arm]
     steps:
       - uses: actions/checkout@v5
         with:
@@ -104,18 +86,14 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: "3.11"
-      - run: pip install 'cibuildwheel>=3,<4'
-      - run: cibuildwheel --output-dir dist
-        env:
-          # The kernels use the stable ABI, so this wheel serves later Pythons too.
-          CIBW_BUILD: cp311-manylinux_${{ matrix.arch }}
-          CIBW_ENVIRONMENT: REQUIRE_C_KERNELS=1
-      - name: Check that the installed wheel loads its C kernels
+      - run: pipx run build
+      - name: Check that the installed wheel compiles its kernels for this processor
         run: |
           pip install --constraint requirements.lock --extra-index-url https://download.pytorch.org/whl/cpu dist/*.whl
-          diloco version | grep --line-regexp 'kernels C'
+          python -P -c 'from decoupled_diloco import kernels; kernels.load()'
       - uses: actions/upload-artifact@v7
+        if: matrix.runner == 'ubuntu-24.04'
         with:
-          name: wheel-${{ matrix.arch }}
-          path: dist/*.whl
+          name: dist
+          path: dist/
           if-no-files-found: error

@@ -39,7 +39,7 @@ def _flatten_gradients(optimizer: torch.optim.Optimizer, *_: object) -> None:
 
 
 def flattened(matrix: Tensor) -> Tensor:
-    """Applies the formula of `isoloco-wide`, whose reproducible kernels would delay the step."""
+    """Applies the formula of `isoloco-wide` in PyTorch."""
     if len(matrix) > matrix.shape[1]:
         return flattened(matrix.T).T
     wide = matrix * len(matrix) ** 0.5 / matrix.norm().clamp(min=1e-30)

@@ -57,6 +57,7 @@ _FLAGS: Final[dict[type[Message], Message]] = {
             can_skip_flattening=True,
             can_spare_tables=True,
             handles_snapshots=True,
+            has_c_kernels=True,
             serves_relays=True,
             keeps_cuts=True,
         ),

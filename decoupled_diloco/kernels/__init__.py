@@ -1,23 +1,15 @@
 """The arithmetic on whole fragments: codecs, sums, norms and the outer step.
 
-It runs in a C extension, or in NumPy where the package was installed without a compiler. Both give
-the same bits on every processor and with any number of threads.
+No bit depends on the number of threads, and only those of `linalg` depend on the processor.
+Numba and SciPy are slow to import, so that waits for `load` or the first computation.
 """
 
-from decoupled_diloco.kernels.backend import (
-    IMPLEMENTATION,
-    NUMPY_REMEDY,
-    carry_over,
-    copy,
-    this_platform,
-    use_threads,
-)
+from decoupled_diloco.kernels.backend import carry_over, copy, load, use_threads
 from decoupled_diloco.kernels.formats import Floats, Format, Kind
+from decoupled_diloco.kernels.linalg import this_platform
 from decoupled_diloco.kernels.vectors import Coded, Doubles, Sum, Term, Units, Vector, bytes_of
 
 __all__ = [
-    "IMPLEMENTATION",
-    "NUMPY_REMEDY",
     "Coded",
     "Doubles",
     "Floats",
@@ -30,6 +22,7 @@ __all__ = [
     "bytes_of",
     "carry_over",
     "copy",
+    "load",
     "this_platform",
     "use_threads",
 ]

@@ -1,74 +1,101 @@
-"""Selects the implementation of the kernels, and runs them slab by slab."""
+"""Loads the compiled loops, checks their arguments, and runs them slab by slab."""
 
 from __future__ import annotations
 
+import importlib
+import os
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from functools import cache, partial
+from types import ModuleType
 from typing import Final, TypeVar
 
 import numpy as np
 
-from decoupled_diloco.kernels.formats import Digests, Floats
+from decoupled_diloco.kernels.formats import Buffers, Floats, address_of
 from decoupled_diloco.threads import thread_pool
-from decoupled_diloco.v1.trace_pb2 import Platform
-from decoupled_diloco.values.versions import SLAB, slab_digest
-
-try:
-    from decoupled_diloco.kernels._native import (
-        carry_over,
-        combine,
-        copy,
-        eliminate,
-        matmul,
-        outer_step,
-    )
-
-    IMPLEMENTATION = "C"
-except ImportError:
-    from decoupled_diloco.kernels.reference import (
-        carry_over,
-        combine,
-        copy,
-        eliminate,
-        matmul,
-        outer_step,
-    )
-
-    IMPLEMENTATION = "NumPy"
-
-__all__ = [
-    "IMPLEMENTATION",
-    "NUMPY_REMEDY",
-    "carry_over",
-    "combine",
-    "copy",
-    "eliminate",
-    "matmul",
-    "num_threads",
-    "outer_step",
-    "run_each",
-    "run_hashed",
-    "run_ranges",
-    "this_platform",
-    "use_threads",
-]
+from decoupled_diloco.values.versions import SLAB, slab_digests
 
 A = TypeVar("A")
 T = TypeVar("T")
 
-NUMPY_REMEDY: Final = (
-    "the NumPy kernels give the same results, but are slower than the C kernels; install gcc and "
-    "Python's headers, then reinstall decoupled-diloco with pip's --no-cache-dir (in a checkout: "
-    "make kernels)"
-)
+State = tuple[Floats, Floats, Floats]
+"""Published copy, residual and momentum."""
+
+_HASHED_SLABS: Final = 4
+"""A single thread hashes so many at once: they fit the cache, and it rarely waits for the GIL."""
 
 _pools: Final[dict[int, ThreadPoolExecutor]] = {}
 """The one pool by its number of threads; empty for one thread."""
 
 
-def this_platform() -> Platform:
-    """Returns the platform of a process that computes only with the kernels."""
-    return Platform(kernels=IMPLEMENTATION)
+@cache
+def load() -> ModuleType:
+    """Returns the module `loops`. A process calls this before anything can wait for it.
+
+    The first call takes half a second, or a few seconds if Numba's cache lacks the loops.
+    """
+    config = importlib.import_module("numba").config
+    # A user may have switched Numba off for other code, but these loops cannot be interpreted.
+    was_disabled = config.DISABLE_JIT
+    config.DISABLE_JIT = False
+    try:
+        return importlib.import_module("decoupled_diloco.kernels.loops")
+    finally:
+        config.DISABLE_JIT = was_disabled
+
+
+def bind(loop: Callable[..., T], memory: object, *arguments: object) -> Callable[[int, int], T]:
+    """Returns a loop's work on a range. It keeps the memory alive, even if its caller gives up."""
+    work = partial(loop, *arguments)
+    vars(work)["memory"] = memory
+    return work
+
+
+def copy(source: Floats | memoryview, target: Floats | memoryview) -> None:
+    """Copies contiguous memory into as many other bytes, without the GIL."""
+    given, room = (np.frombuffer(x, np.uint8) for x in (source, target))
+    room[:] = given.reshape(room.shape)
+
+
+def carry_over(
+    values: Floats | memoryview, pushed: Floats | memoryview, published: Floats | memoryview
+) -> None:
+    """Turns ``values`` into ``(values - pushed) + published``. All are separate fp32 [n]."""
+    count = values.nbytes // 4
+    sources = (address_of(x, 4 * count) for x in (pushed, published))
+    load().carry_over(address_of(values, 4 * count, writes=True), *sources, count)
+
+
+def outer_step(
+    old: State,
+    gradient: Buffers,
+    optimizer: tuple[float, float, float, bool],
+    new: State,
+    update: Buffers,
+) -> bytes | None:
+    """Returns the slab digests of the new published copy, or None unless the state is finite.
+
+    Args:
+        old: the state before the step.
+        gradient: the merged outer gradient.
+        optimizer: learning rate, momentum, look-ahead, and whether the look-ahead is used.
+        new: receives the state after the step.
+        update: receives the encoded change of the published copy.
+    """
+    size = len(old[0])
+    step = bind(
+        load().outer_step,
+        (old, gradient, new, update),
+        tuple(address_of(x, 4 * size) for x in old),
+        gradient.locate(size),
+        tuple(map(float, optimizer[:3])),
+        bool(optimizer[3]),
+        tuple(address_of(x, 4 * size, writes=True) for x in new),
+        update.locate(size, writes=True),
+    )
+    are_finite, digests = run_hashed(new[0], step)
+    return digests if all(are_finite) else None
 
 
 def use_threads(count: int) -> None:
@@ -79,6 +106,9 @@ def use_threads(count: int) -> None:
             _pools[count] = thread_pool(count, "kernels")
 
 
+os.register_at_fork(after_in_child=_pools.clear)  # A fork has none of the pool's threads.
+
+
 def num_threads() -> int:
     """Returns the number of threads that this process runs kernels on."""
     return max(_pools, default=1)
@@ -86,11 +116,18 @@ def num_threads() -> int:
 
 def run_ranges(num_elements: int, work: Callable[[int, int], T]) -> list[T]:
     """Calls ``work(start, stop)`` for ranges of slabs that cover a vector; returns the results."""
-    if 0 < num_elements <= SLAB:
-        return [work(0, num_elements)]
-    # Threads share the slabs, and NumPy needs them to keep its temporaries small.
-    step = SLAB if _pools or IMPLEMENTATION != "C" else max(num_elements, 1)
-    return run_each(work, [(x, min(x + step, num_elements)) for x in range(0, num_elements, step)])
+    # A single thread takes all at once, because it may have to wait for the GIL after each call.
+    return run_each(work, _ranges(num_elements, SLAB if _pools else max(num_elements, 1)))
+
+
+def run_hashed(output: Floats, work: Callable[[int, int], T]) -> tuple[list[T], bytes]:
+    """Like `run_ranges` for a kernel that writes ``output``; also returns its slab digests."""
+
+    def work_and_hash(start: int, stop: int) -> tuple[T, bytes]:
+        return work(start, stop), b"".join(slab_digests(output[start:stop].view(np.uint8).data))
+
+    done = run_each(work_and_hash, _ranges(len(output), SLAB if _pools else _HASHED_SLABS * SLAB))
+    return [result for result, _ in done], b"".join(digest for _, digest in done)
 
 
 def run_each(work: Callable[[A, A], T], jobs: Sequence[tuple[A, A]]) -> list[T]:
@@ -100,10 +137,5 @@ def run_each(work: Callable[[A, A], T], jobs: Sequence[tuple[A, A]]) -> list[T]:
     return list(run(lambda job: work(*job), jobs))
 
 
-def run_hashed(output: Floats, work: Callable[[int, int, Digests], T]) -> tuple[list[T], bytes]:
-    """Like `run_ranges` for a kernel that writes ``output``; also returns its slab digests."""
-    digests = np.empty((len(output) // SLAB, 16), dtype=np.uint8)
-    results = run_ranges(len(output), lambda start, stop: work(start, stop, digests))
-    rest = output[len(digests) * SLAB :].view(np.uint8)
-    last = [slab_digest(rest.data)] if len(rest) else []
-    return results, b"".join([digests.tobytes(), *last])
+def _ranges(num_elements: int, step: int) -> list[tuple[int, int]]:
+    return [(x, min(x + step, num_elements)) for x in range(0, num_elements, step)]

@@ -8,7 +8,8 @@ A level has at most 7 significant bits and a scale 8, so their product is exact 
 from __future__ import annotations
 
 from enum import IntEnum
-from typing import NamedTuple
+from functools import lru_cache
+from typing import Final, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -16,8 +17,12 @@ from numpy.typing import NDArray
 Floats = NDArray[np.float32]
 """A contiguous fp32 vector."""
 
-Digests = NDArray[np.uint8]
-"""The `slab_digest` of each whole slab of a vector, [n // SLAB, 16]."""
+Located = tuple[int, int, int, int]
+"""A vector for the loops: its kind, log2 of its block or 0, and where its scales and codes are."""
+
+TILE: Final = 1024
+"""The most elements that the loops take at a time, in the L1 cache. Every block size divides it."""
+_LEAST_BLOCK: Final = 16
 
 
 class Kind(IntEnum):
@@ -55,6 +60,12 @@ class Buffers(NamedTuple):
     scales: memoryview
     codes: memoryview
 
+    def locate(self, num_elements: int, *, writes: bool = False) -> Located:
+        """Raises ValueError unless it holds so many elements, in a format that the loops know."""
+        kind, log_block, scale_bytes, code_bytes = _describe(self.kind, self.block, num_elements)
+        scales = address_of(self.scales, scale_bytes, writes=writes)
+        return kind, log_block, scales, address_of(self.codes, code_bytes, writes=writes)
+
 
 class Format(NamedTuple):
     """A kind and its block size, which is 0 for FP32 and BF16."""
@@ -74,3 +85,25 @@ class Format(NamedTuple):
     def num_bytes(self, num_elements: int) -> int:
         """Returns the size of a vector: its scales, then its codes."""
         return self.scale_bytes(num_elements) + self.code_bytes(num_elements)
+
+
+@lru_cache(maxsize=1024)
+def _describe(kind: int, block: int, num_elements: int) -> tuple[int, int, int, int]:
+    layout = Format(Kind(kind), block)
+    is_blockwise = block >= _LEAST_BLOCK and TILE % block == 0
+    if not (is_blockwise if layout.kind.bits <= 8 else block == 0):
+        raise ValueError(f"{layout.kind.name} has no blocks of {block}")
+    sizes = layout.scale_bytes(num_elements), layout.code_bytes(num_elements)
+    return int(kind), max(block.bit_length() - 1, 0), *sizes
+
+
+def address_of(buffer: NDArray[np.generic] | memoryview, size: int, *, writes: bool = False) -> int:
+    """Returns where contiguous memory begins. Raises ValueError unless it has ``size`` bytes."""
+    if buffer.nbytes != size:
+        raise ValueError(f"a buffer has {buffer.nbytes} bytes instead of {size}")
+    if not size:
+        return 0
+    data = np.frombuffer(buffer, np.uint8)
+    if writes and not data.flags.writeable:
+        raise ValueError("a buffer is read-only")
+    return data.ctypes.data

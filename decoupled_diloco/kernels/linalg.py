@@ -1,85 +1,156 @@
-"""Products and inverses of fp32 matrices, with the same bits on every machine.
+"""Products and inverses of fp32 matrices, by BLAS and LAPACK.
 
-Large products are computed block by block on the kernels' threads.
+Their bits differ between processors and libraries, but not with the number of threads: BLAS gets
+one thread, and the kernels' threads share blocks of a fixed size. All matrices may be views, as
+long as their rows or their columns are contiguous. A matrix *has rows* if these are.
 """
 
 from __future__ import annotations
 
+import ctypes
+import importlib
 import math
-from typing import Final
+from collections.abc import Callable
+from functools import cache
+from typing import Any, Final
 
 import numpy as np
 
 from decoupled_diloco.kernels import backend
 from decoupled_diloco.kernels.formats import Floats
 from decoupled_diloco.kernels.vectors import Sum
+from decoupled_diloco.v1.trace_pb2 import Platform
 
 _BLOCK: Final = 512
-"""The side of one thread's part of a product. No result depends on it."""
+"""The side of one thread's part of a Gram matrix. It multiplies twice as many columns at once."""
 _SMALL: Final = 64
-"""The largest matrix that is factorized row by row."""
+"""The largest matrix that LAPACK factorizes. On larger ones, products are twice as fast."""
+
+_ROUTINES: Final = {"blas": ("sgemm", "ssyrk", "strmm"), "lapack": ("spotrf", "strtri")}
+
+
+@cache
+def load() -> dict[str, Callable[..., None]]:
+    """Returns the routines by name, and limits every BLAS in this process to one thread.
+
+    They are called through ctypes, because SciPy's own wrappers hold the GIL and copy views.
+    """
+    find = importlib.import_module("numba.extending").get_cython_function_address
+    routines: dict[str, Callable[..., None]] = {
+        name: ctypes.CFUNCTYPE(None)(find(f"scipy.linalg.cython_{library}", name))
+        for library, names in _ROUTINES.items()
+        for name in names
+    }
+    _libraries().limit(limits=1)
+    return routines
+
+
+def this_platform() -> Platform:
+    """Names the libraries and their code for this processor, which decide the last bits here."""
+    load()
+    found = _libraries().info()
+    names = {f"{x['internal_api']} {x['version']} {x.get('architecture', '')}" for x in found}
+    return Platform(kernels=" and ".join(sorted(map(str.strip, names))) or "BLAS")
 
 
 def norm(matrix: Floats) -> float:
     """Returns the Frobenius norm."""
-    return math.sqrt(math.fsum(Sum(matrix.ravel()).squares()))
+    return math.sqrt(math.fsum(Sum(matrix.ravel("K")).squares()))
 
 
-def product(left: Floats, right: Floats, *, rounds: bool = False) -> Floats:
-    """Returns the product of [m, k] and [k, n]. See `reference.matmul` for ``rounds``."""
-    result = np.empty((len(left), right.shape[1]), np.float32)
+def product(left: Floats, right: Floats) -> Floats:
+    """Returns the product of [m, k] and [k, n], on the calling thread."""
+    load()
+    return left @ right
+
+
+def gram(matrix: Floats) -> Floats:
+    """Returns the `product` of [m, k] with its transpose."""
+    return product(matrix, matrix.T)
+
+
+def add_gram(matrix: Floats, factor: float, total: Floats) -> None:
+    """Adds ``factor * matrix @ matrix.T`` to the lower triangle of ``total``, which has rows."""
+    # BLAS reads by columns, so it sees the transpose of a matrix that has rows.
+    forms = "TN" if _has_rows(matrix) else "NT"
+    depth = matrix.shape[1]
 
     def work(rows: slice, columns: slice) -> None:
-        backend.matmul(left[rows], right[:, columns], result[rows, columns], rounds)
-
-    tall = _blocks(len(left), 2 * _BLOCK)
-    backend.run_each(work, [(x, y) for y in _blocks(right.shape[1], _BLOCK) for x in tall])
-    return result
-
-
-def gram(matrix: Floats, *, rounds: bool = False) -> Floats:
-    """Returns the `product` of [m, k] with its transpose, in about half of the time."""
-    result = np.empty((len(matrix), len(matrix)), np.float32)
-
-    def work(rows: slice, columns: slice) -> None:
-        # On the diagonal, the C kernel itself computes only one triangle.
-        block = np.empty_like(result[rows, columns])
-        backend.matmul(matrix[rows], matrix[columns].T, block, rounds)
-        result[rows, columns] = block
-        result[columns, rows] = block.T
+        left = matrix[columns]
+        block = total[rows, columns]
+        if rows == columns:
+            _call("ssyrk", "U", forms[0], len(left), depth, factor, left, 1.0, block)
+        else:
+            _call("sgemm", *forms, *block.T.shape, depth, factor, left, matrix[rows], 1.0, block)
 
     blocks = _blocks(len(matrix), _BLOCK)
     backend.run_each(work, [(x, y) for x in blocks for y in blocks if y.start <= x.start])
-    return result
 
 
-def inverse_factor(matrix: Floats) -> Floats:
-    """Returns the lower triangular M for which ``M^T M`` is the inverse of a symmetric [n, n].
+def multiply(
+    lower: Floats, matrix: Floats, factor: float = 1.0, *, transposed: bool = False
+) -> None:
+    """Multiplies a matrix from the left by the lower triangle of ``lower``, which has rows."""
 
-    M is the inverse of the Cholesky factor.
+    def work(rows: slice, columns: slice) -> None:
+        block = matrix[rows, columns]
+        side, shape = ("R", block.T.shape) if _has_rows(block) else ("L", block.shape)
+        form = "T" if _has_rows(block) == transposed else "N"
+        _call("strmm", side, "U", form, "N", *shape, factor, lower, block)
+
+    backend.run_each(work, [(slice(None), x) for x in _blocks(matrix.shape[1], 2 * _BLOCK)])
+
+
+def invert_factor(matrix: Floats) -> None:
+    """Replaces the lower triangle of a symmetric matrix with the inverse of its Cholesky factor.
 
     Raises:
         ArithmeticError: the matrix is not positive definite in fp32.
     """
     if len(matrix) <= _SMALL:
-        return _by_elimination(matrix)
+        failure = ctypes.c_int()
+        _call("spotrf", "U", len(matrix), matrix, failure)
+        if failure.value:
+            raise ArithmeticError("the matrix is not positive definite")
+        _call("strtri", "U", "N", len(matrix), matrix, failure)
+        return
     half = len(matrix) // 2
-    result = np.zeros(matrix.shape, np.float32)
-    # Every triangular factor stands on the left, where the kernel skips its zeros.
-    first = result[:half, :half] = inverse_factor(matrix[:half, :half])
-    coupling = product(first, matrix[:half, half:])
-    second = result[half:, half:] = inverse_factor(matrix[half:, half:] - gram(coupling.T))
-    np.negative(product(second, product(first.T, coupling).T), out=result[half:, :half])
-    return result
+    first = matrix[:half, :half]
+    coupling = matrix[half:, :half]
+    second = matrix[half:, half:]
+    invert_factor(first)
+    multiply(first, coupling.T)
+    add_gram(coupling, -1.0, second)
+    invert_factor(second)
+    multiply(first, coupling.T, transposed=True)
+    multiply(second, coupling, -1.0)
 
 
-def _by_elimination(matrix: Floats) -> Floats:
-    size = len(matrix)
-    rows = np.eye(size, 2 * size, size)
-    rows[:, :size] = matrix
-    if not backend.eliminate(rows, size):
-        raise ArithmeticError("the matrix is not positive definite")
-    return rows[:, size:].astype(np.float32)
+def _libraries() -> Any:  # noqa: ANN401 - threadpoolctl has no types
+    return importlib.import_module("threadpoolctl").ThreadpoolController().select(user_api="blas")
+
+
+def _has_rows(matrix: Floats) -> bool:
+    return matrix.strides[1] == matrix.itemsize
+
+
+def _call(name: str, *arguments: str | int | float | ctypes.c_int | Floats) -> None:
+    """Calls a Fortran routine. A matrix stands for its address and its leading dimension."""
+    passed: list[object] = []
+    for x in arguments:
+        if isinstance(x, np.ndarray):
+            lines = x if _has_rows(x) else x.T
+            if x.dtype != np.float32 or not _has_rows(lines):
+                raise ValueError("expected an fp32 matrix with contiguous rows or columns")
+            leading = max(lines.strides[0] // x.itemsize, lines.shape[1])
+            passed += ctypes.c_void_p(x.ctypes.data), ctypes.byref(ctypes.c_int(leading))
+        elif isinstance(x, str):
+            passed.append(x.encode())
+        elif isinstance(x, float):
+            passed.append(ctypes.byref(ctypes.c_float(x)))
+        else:
+            passed.append(ctypes.byref(ctypes.c_int(x) if isinstance(x, int) else x))
+    load()[name](*passed)
 
 
 def _blocks(size: int, side: int) -> list[slice]:

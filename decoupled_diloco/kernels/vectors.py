@@ -7,9 +7,9 @@ from __future__ import annotations
 
 import copy
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from functools import lru_cache, partial
+from functools import lru_cache
 from typing import Final, NamedTuple, Self
 
 import numpy as np
@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 from decoupled_diloco import memory
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.kernels import backend
-from decoupled_diloco.kernels.formats import Buffers, Digests, Floats, Format, Kind
+from decoupled_diloco.kernels.formats import Buffers, Floats, Format, Kind, address_of
 from decoupled_diloco.values.versions import SLAB
 
 if sys.byteorder != "little":
@@ -30,7 +30,6 @@ if sys.byteorder != "little":
 Doubles = NDArray[np.float64]
 
 _NO_BYTES: Final = memoryview(bytearray())
-_ONE: Final = np.ones(1, np.float32)
 
 
 def bytes_of(array: NDArray[np.generic]) -> memoryview:
@@ -106,11 +105,12 @@ class Units:
         part._own_units = self._own_units[is_inside]
         return part
 
-    def spread(self, factors: float | Doubles) -> Floats:
-        """Converts one factor, or one per unit, to what the kernels take."""
-        if isinstance(factors, np.ndarray):
-            return factors.astype(np.float32)[self._own_units]
-        return _ONE if factors == 1 else np.array([factors], dtype=np.float32)
+    def spread(self, factors: Sequence[float | Doubles]) -> Floats:
+        """Turns each factor, or each set of one per unit, into a row with one per segment."""
+        rows = np.empty((len(factors), len(self.ends)), np.float32)
+        for k, given in enumerate(factors):
+            rows[k] = given[self._own_units] if isinstance(given, np.ndarray) else given
+        return rows
 
     def norms(self, squares: Doubles) -> Doubles:
         """Returns the L2 norm of each unit, from the `Sum.squares` of the whole vector."""
@@ -146,8 +146,8 @@ class Sum:
         weighted = [term if isinstance(term, Term) else Term(term) for term in terms]
         self._num_elements = len(weighted[0].vector)
         self.units = units = units or _one_unit(self._num_elements)
-        self._terms = tuple((_buffers_of(x.vector), units.spread(x.factor)) for x in weighted)
-        self._scale = units.spread(scale)
+        self._vectors = [_buffers_of(x.vector) for x in weighted]
+        self._factors = units.spread([*(x.factor for x in weighted), scale])
 
     def __len__(self) -> int:
         return self._num_elements
@@ -155,12 +155,12 @@ class Sum:
     def dense(self) -> Floats:
         """Returns it as a new fp32 [n]."""
         result = memory.empty(len(self), np.float32)
-        self._evaluate(_buffers_of(result))
+        backend.run_ranges(len(self), self._work(_buffers_of(result)))
         return result
 
     def write_to(self, out: Floats) -> bytes:
         """Writes it to fp32 [n], and returns the digests of the slabs, one after the other."""
-        return backend.run_hashed(out, partial(self._run, _buffers_of(out), None, None))[1]
+        return backend.run_hashed(out, self._work(_buffers_of(out)))[1]
 
     def encode(self, layout: Format, residual: Floats | None = None) -> memoryview:
         """Returns its scales and codes. ``residual``, fp32 [n], receives the rounding error."""
@@ -170,31 +170,32 @@ class Sum:
 
     def encode_to(self, out: Coded, residual: Floats | None = None) -> None:
         """Like `encode`, but into the writable memory of a vector of n elements."""
-        self._evaluate(out.buffers, residual)
+        backend.run_ranges(len(self), self._work(out.buffers, residual))
 
     def squares(self) -> Doubles:
         """Returns the sum of squares of each segment, fp64 [segments]."""
         squares = np.zeros(len(self.units.ends))
-        self._evaluate(None, None, squares)
+        backend.run_ranges(len(self), self._work(None, None, squares))
         return squares
 
     def norms(self) -> Doubles:
         """Returns the L2 norm of each unit, fp64 [units]. It is finite if the elements are."""
         return self.units.norms(self.squares())
 
-    def _evaluate(
+    def _work(
         self, target: Buffers | None, residual: Floats | None = None, squares: Doubles | None = None
-    ) -> None:
-        backend.run_ranges(len(self), partial(self._run, target, residual, squares))
-
-    def _run(  # noqa: PLR0917 - the backend passes the last three by position
-        self,
-        target: Buffers | None,
-        residual: Floats | None,
-        squares: Doubles | None,
-        start: int,
-        stop: int,
-        digests: Digests | None = None,
-    ) -> None:
-        outputs = target, residual, squares, digests
-        backend.combine(self._terms, self._scale, self.units.ends, start, stop, *outputs)
+    ) -> Callable[[int, int], None]:
+        """Returns the computation of a range."""
+        size = len(self)
+        if size and self.units.ends[-1] != size:
+            raise ValueError(f"the units cover {self.units.ends[-1]} elements instead of {size}")
+        return backend.bind(
+            backend.load().combine,
+            (self, target, residual, squares),
+            np.array([x.locate(size) for x in self._vectors]),
+            self._factors,
+            self.units.ends,
+            (0, 0, 0, 0) if target is None else target.locate(size, writes=True),
+            0 if residual is None else address_of(residual, 4 * size, writes=True),
+            0 if squares is None else squares.ctypes.data,
+        )

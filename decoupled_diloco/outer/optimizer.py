@@ -163,8 +163,9 @@ class OuterOptimizer:
     def matrix(self, gradient: Floats) -> None:
         """Changes one whole matrix of the merged gradient, fp32 [rows, columns], in place.
 
-        Shards exchange the parts of a matrix that lies across their ranges. For results that are
-        the same on every machine, use the products in `decoupled_diloco.kernels.linalg`.
+        Shards exchange the parts of a matrix that lies across their ranges. The log holds the
+        result, so only a replay needs the same bits again. Products of BLAS, as in
+        `decoupled_diloco.kernels.linalg`, give them on the same kind of processor.
         """
 
     @classmethod

@@ -13,7 +13,6 @@ import numpy as np
 from decoupled_diloco import memory
 from decoupled_diloco.codecs import Codec, Payload
 from decoupled_diloco.kernels import Coded, Floats, Format, Kind, Sum, backend, bytes_of
-from decoupled_diloco.kernels.formats import Digests
 from decoupled_diloco.outer.optimizer import OuterOptimizer, OuterSettings
 from decoupled_diloco.outer.state import FragmentState
 
@@ -119,12 +118,8 @@ class OuterStep:
         update = memory.empty(layout.num_bytes(size), np.uint8).data
         new = (published, residual, momentum)
         target = Coded.of(layout, size, update).buffers
-
-        def work(start: int, stop: int, digests: Digests) -> bool:
-            return backend.outer_step(old, gradient, numbers, start, stop, new, target, digests)
-
-        are_finite, slabs = backend.run_hashed(published, work)
-        if not all(are_finite):
+        slabs = backend.outer_step(old, gradient, numbers, new, target)
+        if slabs is None:
             return self._skip(state)
         after = FragmentState(published=published, residual=residual, momentum=momentum)
         after.slabs.append(slabs)

@@ -122,7 +122,8 @@ def configure_logging(
     root.addHandler(handler)
     root.setLevel(level)
     # The S3 client logs at INFO where it found each setting, and request headers at DEBUG.
-    for name in ("botocore", "aiobotocore"):
+    # Numba logs each instruction that it compiles.
+    for name in ("botocore", "aiobotocore", "numba"):
         logging.getLogger(name).setLevel(max(root.level, logging.WARNING))
     logging.captureWarnings(capture=True)
 

@@ -22,21 +22,20 @@ _runtime_version.ValidateProtobufRuntimeVersion(
 _sym_db = _symbol_database.Default()
 
 
-from decoupled_diloco.v1 import trace_pb2 as decoupled__diloco_dot_v1_dot_trace__pb2
 from decoupled_diloco.v1 import types_pb2 as decoupled__diloco_dot_v1_dot_types__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1f\x64\x65\x63oupled_diloco/v1/probe.proto\x12\x13\x64\x65\x63oupled_diloco.v1\x1a\x1f\x64\x65\x63oupled_diloco/v1/trace.proto\x1a\x1f\x64\x65\x63oupled_diloco/v1/types.proto\"[\n\x0cProbeRequest\x12+\n\x05\x63hunk\x18\x01 \x01(\x0b\x32\x1a.decoupled_diloco.v1.ChunkH\x00\x12\x16\n\x0cwanted_bytes\x18\x02 \x01(\rH\x00\x42\x06\n\x04kind\"\x9a\x01\n\rProbeResponse\x12\x0f\n\x07padding\x18\x01 \x01(\x0c\x12\x14\n\x0cunix_seconds\x18\x02 \x01(\x01\x12\x0f\n\x07release\x18\x03 \x01(\t\x12/\n\x08platform\x18\x04 \x01(\x0b\x32\x1d.decoupled_diloco.v1.Platform\x12\x0e\n\x06\x63\x61ller\x18\x05 \x01(\t\x12\x10\n\x08is_shard\x18\x06 \x01(\x08\x32\x62\n\x0cProbeService\x12R\n\x05Probe\x12!.decoupled_diloco.v1.ProbeRequest\x1a\".decoupled_diloco.v1.ProbeResponse(\x01\x30\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1f\x64\x65\x63oupled_diloco/v1/probe.proto\x12\x13\x64\x65\x63oupled_diloco.v1\x1a\x1f\x64\x65\x63oupled_diloco/v1/types.proto\"[\n\x0cProbeRequest\x12+\n\x05\x63hunk\x18\x01 \x01(\x0b\x32\x1a.decoupled_diloco.v1.ChunkH\x00\x12\x16\n\x0cwanted_bytes\x18\x02 \x01(\rH\x00\x42\x06\n\x04kind\"y\n\rProbeResponse\x12\x0f\n\x07padding\x18\x01 \x01(\x0c\x12\x14\n\x0cunix_seconds\x18\x02 \x01(\x01\x12\x0f\n\x07release\x18\x03 \x01(\t\x12\x0e\n\x06\x63\x61ller\x18\x05 \x01(\t\x12\x10\n\x08is_shard\x18\x06 \x01(\x08J\x04\x08\x04\x10\x05R\x08platform2b\n\x0cProbeService\x12R\n\x05Probe\x12!.decoupled_diloco.v1.ProbeRequest\x1a\".decoupled_diloco.v1.ProbeResponse(\x01\x30\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'decoupled_diloco.v1.probe_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_PROBEREQUEST']._serialized_start=122
-  _globals['_PROBEREQUEST']._serialized_end=213
-  _globals['_PROBERESPONSE']._serialized_start=216
-  _globals['_PROBERESPONSE']._serialized_end=370
-  _globals['_PROBESERVICE']._serialized_start=372
-  _globals['_PROBESERVICE']._serialized_end=470
+  _globals['_PROBEREQUEST']._serialized_start=89
+  _globals['_PROBEREQUEST']._serialized_end=180
+  _globals['_PROBERESPONSE']._serialized_start=182
+  _globals['_PROBERESPONSE']._serialized_end=303
+  _globals['_PROBESERVICE']._serialized_start=305
+  _globals['_PROBESERVICE']._serialized_end=403
 # @@protoc_insertion_point(module_scope)

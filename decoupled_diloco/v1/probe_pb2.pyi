@@ -3,7 +3,6 @@
 isort:skip_file
 The service with which `diloco doctor` measures a link."""
 
-from decoupled_diloco.v1 import trace_pb2 as _trace_pb2
 from decoupled_diloco.v1 import types_pb2 as _types_pb2
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
@@ -57,7 +56,6 @@ class ProbeResponse(_message.Message):
     PADDING_FIELD_NUMBER: _builtins.int
     UNIX_SECONDS_FIELD_NUMBER: _builtins.int
     RELEASE_FIELD_NUMBER: _builtins.int
-    PLATFORM_FIELD_NUMBER: _builtins.int
     CALLER_FIELD_NUMBER: _builtins.int
     IS_SHARD_FIELD_NUMBER: _builtins.int
     padding: _builtins.bytes
@@ -70,23 +68,18 @@ class ProbeResponse(_message.Message):
     """The caller's authenticated identity, as role/name; empty in plaintext."""
     is_shard: _builtins.bool
     """True if the server is a shard."""
-    @_builtins.property
-    def platform(self) -> _trace_pb2.Platform:
-        """Its PyTorch."""
-
     def __init__(
         self,
         *,
         padding: _builtins.bytes = ...,
         unix_seconds: _builtins.float = ...,
         release: _builtins.str = ...,
-        platform: _trace_pb2.Platform | None = ...,
         caller: _builtins.str = ...,
         is_shard: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["platform", b"platform"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["caller", b"caller", "is_shard", b"is_shard", "padding", b"padding", "platform", b"platform", "release", b"release", "unix_seconds", b"unix_seconds"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["caller", b"caller", "is_shard", b"is_shard", "padding", b"padding", "release", b"release", "unix_seconds", b"unix_seconds"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -382,7 +382,7 @@ class ShardInfo(_message.Message):
     cores: _builtins.float
     """The cores on which it would flatten, within its threads and its CPU quota."""
     has_c_kernels: _builtins.bool
-    """True if it has the C kernels."""
+    """Read only by release 0.8.0."""
     num_loaded: _builtins.int
     """Ranges that it has loaded or restored on this control stream before it began to serve."""
     can_spare_tables: _builtins.bool

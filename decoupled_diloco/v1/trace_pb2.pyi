@@ -144,7 +144,9 @@ class Platform(_message.Message):
     threads: _builtins.int
     """Its threads."""
     kernels: _builtins.str
-    """Of a synchronizer, which does not use PyTorch: its kernels, C or NumPy. No result depends on it."""
+    """Of a synchronizer, which does not use PyTorch: the BLAS with which it flattens. Releases up to
+    0.8.0 had a product of their own, and wrote C or NumPy.
+    """
     def __init__(
         self,
         *,

@@ -7,9 +7,16 @@ import platform
 
 import click
 
-from decoupled_diloco.kernels import IMPLEMENTATION
-
-_PACKAGES = ("decoupled-diloco", "torch", "grpcio", "protobuf", "safetensors", "redis")
+_PACKAGES = (
+    "decoupled-diloco",
+    "torch",
+    "numba",
+    "scipy",
+    "grpcio",
+    "protobuf",
+    "safetensors",
+    "redis",
+)
 
 
 @click.command()
@@ -21,5 +28,4 @@ def command() -> None:
         except importlib.metadata.PackageNotFoundError:
             version = "not installed"
         click.echo(f"{package} {version}")
-    click.echo(f"kernels {IMPLEMENTATION}")
     click.echo(f"python {platform.python_version()}")

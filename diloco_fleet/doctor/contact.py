@@ -1,4 +1,4 @@
-"""Checks addresses, TLS credentials, versions and kernels."""
+"""Checks addresses, TLS credentials and versions."""
 
 from __future__ import annotations
 
@@ -12,7 +12,6 @@ from typing import Final
 
 from decoupled_diloco.compat.wire import TOO_OLD_REMEDY, is_older
 from decoupled_diloco.errors import DilocoError, Reason
-from decoupled_diloco.kernels import NUMPY_REMEDY, this_platform
 from decoupled_diloco.protocol import ours
 from decoupled_diloco.rpc.channel import NO_TUNNEL, is_loopback, parse_address
 from decoupled_diloco.security.credentials import Security
@@ -152,14 +151,3 @@ def check_versions(run: GetRunResponse, theirs: ProbeResponse | None) -> Finding
     if theirs and here != there:
         return found.warn("they work together; for exact replays, install the same everywhere")
     return found
-
-
-def check_kernels(theirs: ProbeResponse | None) -> Finding:
-    """Names the kernels of both sides; ``theirs`` is None where no ping was answered."""
-    here = this_platform().kernels
-    there = theirs.platform.kernels if theirs else "not known"
-    detail = f"{here} on both sides" if here == there else f"here {here}; there {there}"
-    found = Finding(Check.KERNELS, detail, {"here": here, "there": there})
-    sides = {"this machine": here, "the synchronizer": there}
-    slow = " and ".join(side for side, kernels in sides.items() if kernels == "NumPy")
-    return found.warn(f"on {slow}: {NUMPY_REMEDY}") if slow else found

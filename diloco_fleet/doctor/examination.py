@@ -178,7 +178,6 @@ class _Examination:
 
     def findings(self) -> Iterator[Finding]:
         yield from self._of_fleet()
-        yield contact.check_kernels(self.answer)
         run = self.run or RunSettings()
         footprint = self.candidate.footprint(run, self.num_shards)
         num_parameters = self.layout.num_parameters if self.layout else 0

@@ -16,7 +16,6 @@ class Check(StrEnum):
     SHARDS = "shards"
     TLS = "tls"
     VERSIONS = "versions"
-    KERNELS = "kernels"
     CLOCK = "clock"
     ROUND_TRIP = "round_trip"
     DOWNLOAD = "download"

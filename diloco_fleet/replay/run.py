@@ -19,7 +19,7 @@ from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1.tape_pb2 import TapeContribution, TapeRound
 from decoupled_diloco.values.versions import DigestKind, Version, digest_of
-from diloco_fleet.compat import torch_merge
+from diloco_fleet.compat import plain_flattening, torch_merge
 from diloco_fleet.replay.host import (
     VECTOR,
     Host,
@@ -213,7 +213,9 @@ class _Stage:
         step = merge.round.global_step
         p = merge.round.fragment
         warms_up = merge.term.warms_up_vocabulary
-        merger = Merger(self._layout, self._settings[term], term, warms_up=warms_up)
+        settings = self._settings[term]
+        optimizer = plain_flattening.optimizer_on(merge.term.platform, settings.outer_optimizer)
+        merger = Merger(self._layout, settings, term, warms_up=warms_up, optimizer=optimizer)
         before = self._states[merge.before]
         pushes = zip(merge.round.contributions, merge.pushes, strict=True)
         for number, group in itertools.groupby(pushes, lambda x: x[0].sum):

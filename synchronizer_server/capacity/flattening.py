@@ -11,7 +11,6 @@ import statistics
 from typing import Final, NamedTuple
 
 from decoupled_diloco import machine
-from decoupled_diloco.kernels import backend
 from decoupled_diloco.layout import Layout
 from decoupled_diloco.settings import RunSettings
 from synchronizer_server.capacity import costs
@@ -25,8 +24,6 @@ _BEARABLE_LOAD: Final = 2.0
 _FREE_S: Final = 0.01
 """A round may always take this long. Its messages and its writes take as much anyway."""
 _UNKNOWN_PERIOD_S: Final = 1.0
-
-NO_KERNELS: Final = "the hub lacks the C kernels; install gcc and reinstall decoupled-diloco there"
 
 
 class Hub(NamedTuple):
@@ -45,8 +42,7 @@ class Hub(NamedTuple):
     @classmethod
     def of_this_process(cls) -> Hub:
         """Describes a synchronizer without shards."""
-        obstacle = "" if backend.IMPLEMENTATION == "C" else NO_KERNELS
-        return cls(usable_cores(), (machine.memory_limit() or math.inf,), obstacle)
+        return cls(usable_cores(), (machine.memory_limit() or math.inf,))
 
 
 class FlatteningBudget:
@@ -62,8 +58,7 @@ class FlatteningBudget:
 
         Shards that cannot reach each other are no reason, because that fault may pass.
         """
-        lasting = hub._replace(obstacle=NO_KERNELS if hub.obstacle == NO_KERNELS else "")
-        return self.find_obstacle(lasting) or self._lack_of_cores(hub, period_s)
+        return self.find_obstacle(hub._replace(obstacle="")) or self._lack_of_cores(hub, period_s)
 
     def find_obstacle(self, hub: Hub) -> str:
         """Returns why the hub cannot flatten at any pace; empty if it can."""

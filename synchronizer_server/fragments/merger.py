@@ -120,6 +120,7 @@ class Merger:
         share: on a shard, its ranges, which stand in for the fragments. Sums must then use the
             methods that return `Measuring`, and a digest covers only one range.
         warms_up: False to ignore `OuterOptimizer.vocabulary_warm_up`, as before release 0.4.0.
+        optimizer: stands in for the class that the settings name.
     """
 
     def __init__(
@@ -130,12 +131,14 @@ class Merger:
         share: Share | None = None,
         *,
         warms_up: bool = True,
+        optimizer: type[OuterOptimizer] | None = None,
     ) -> None:
         self.layout = layout
         self._share = share
         self._settings = settings
         self._term = term
         self._warms_up = warms_up
+        self._stand_in = optimizer
         self._lookup_tables = lookup_tables(layout)
         self._outer = OuterSettings.of(settings)
         self._units: dict[int, tuple[Units, MergeMethod]] = {}
@@ -423,7 +426,7 @@ class Merger:
         if fragment not in self._optimizers:
             run = self._settings
             pieces = self.layout.fragments[fragment].pieces
-            make = OuterOptimizer.named(run.outer_optimizer)
+            make = self._stand_in or OuterOptimizer.named(run.outer_optimizer)
             self._optimizers[fragment] = make(run, pieces, *self._bounds(fragment))
         return self._optimizers[fragment]
 

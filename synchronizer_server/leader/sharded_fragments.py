@@ -34,7 +34,7 @@ from decoupled_diloco.v1.synchronizer_pb2 import (
 )
 from decoupled_diloco.v1.types_pb2 import Encoding
 from decoupled_diloco.values.versions import Version
-from synchronizer_server.capacity.flattening import NO_KERNELS, Hub
+from synchronizer_server.capacity.flattening import Hub
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.core.rounds import RoundState
@@ -121,9 +121,8 @@ class ShardedFragments(Fragments):
     def hub(self) -> Hub:
         """See `Fragments`."""
         infos = [view.info for view in self._shards.views]
-        obstacle = self._apart if all(x.has_c_kernels for x in infos) else NO_KERNELS
         memory = tuple(x.memory_limit_bytes or math.inf for x in infos)
-        return Hub(min(x.cores for x in infos), memory, obstacle)
+        return Hub(min(x.cores for x in infos), memory, self._apart)
 
     @property
     def max_parts(self) -> int:

@@ -12,7 +12,6 @@ from typing import Final
 from decoupled_diloco.codecs import CHUNK_BYTES
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import wall
-from decoupled_diloco.kernels import this_platform
 from decoupled_diloco.telemetry.metrics import version
 from decoupled_diloco.v1 import probe_pb2 as pb
 from decoupled_diloco.v1 import probe_pb2_grpc as rpc
@@ -126,7 +125,6 @@ class ProbeService(rpc.ProbeServiceServicer):
         return pb.ProbeResponse(
             unix_seconds=wall(),
             release=version(),
-            platform=this_platform(),
             caller=caller,
             is_shard=self._is_shard,
         )

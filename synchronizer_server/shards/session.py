@@ -189,7 +189,6 @@ class Shard:
         info.MergeFrom(self.totals)
         info.protocol_version = PROTOCOL_VERSION
         info.cores = self._cores
-        info.has_c_kernels = backend.IMPLEMENTATION == "C"
         info.num_loaded = 0 if self.session is None else self.session.num_loaded
         return with_flags(info)
 

@@ -7,6 +7,8 @@ from collections import Counter
 
 import pytest
 
+from decoupled_diloco.outer.optimizers.isoloco_wide import IsolocoWide
+from diloco_fleet.compat.plain_flattening import flatten_wide
 from diloco_fleet.replay.run import replay
 from synchronizer_server.tape.reader import Tape
 from tests.compatibility.record_default import FLAGS, SYNC, Trainee, settings_in, train
@@ -47,7 +49,9 @@ def test_its_description_alone_keeps_the_recipe_as_in_a_snapshot(readings, tmp_p
 
 
 @pytest.mark.asyncio
-async def test_it_continues_to_the_bits_that_its_release_reaches(readings, tmp_path):
+async def test_it_continues_to_the_bits_that_its_release_reaches(readings, tmp_path, monkeypatch):
+    """The last bits of BLAS depend on the processor, so the release's product stands in for it."""
+    monkeypatch.setattr(IsolocoWide, "flatten", staticmethod(flatten_wide))
     continued = await train(tmp_path, settings_in(tmp_path), 1)
     assert continued["hash"] == readings["continued"]["hash"]
     for curve in ("losses", "evaluations"):

@@ -140,7 +140,8 @@ def extract_released(release: str, folder: Path) -> Source:
     """
     if release in releases_from(FIRST_WITH_RECIPES):
         extract(folder, RELEASES[release], also=("setup.py", "README.md", "LICENSE"))
-        _add_kernels(folder)
+        command = [sys.executable, "setup.py", "--quiet", "build_ext", "--inplace"]
+        subprocess.run(command, cwd=folder, check=True)
     else:
         extract(folder, RELEASES[release])
     # A process reads its release from the first metadata on its path.
@@ -148,21 +149,6 @@ def extract_released(release: str, folder: Path) -> Source:
     metadata.parent.mkdir(exist_ok=True)
     metadata.write_text(f"Metadata-Version: 2.1\nName: decoupled-diloco\nVersion: {release}\n")
     return Source(folder, release)
-
-
-def _add_kernels(root: Path) -> None:
-    """Compiles a tree's C kernels, or copies today's if they have the same source."""
-    kernels = "decoupled_diloco/kernels"
-
-    def sources_in(tree: Path) -> dict[str, bytes]:
-        return {x.name: x.read_bytes() for x in (tree / kernels).glob("*.[ch]")}
-
-    if sources_in(root) == sources_in(ROOT):
-        for library in (ROOT / kernels).glob("*.so"):
-            shutil.copy(library, root / kernels)
-    else:
-        command = [sys.executable, "setup.py", "--quiet", "build_ext", "--inplace"]
-        subprocess.run(command, cwd=root, check=True)
 
 
 def copy_of(release: str, name: str, folder: Path) -> Path:

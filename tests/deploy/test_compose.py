@@ -458,4 +458,3 @@ def test_an_image_is_made_of_what_the_dockerfile_copies_and_nothing_else() -> No
     }
     assert lines[1] == "*"
     assert allowed == copied | {"wheels"}
-    assert lines[-1] == "**/*.so", "the last matching line decides, and kernels may be stale"

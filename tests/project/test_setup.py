@@ -105,48 +105,6 @@ def test_the_index_for_torch_follows_the_choice(setup, monkeypatch, choice, inde
     assert seen == [*expected, "--requirement", str(setup.LOCK)]
 
 
-@pytest.mark.parametrize(
-    "case",
-    [
-        ("no-such-cc -O2", True, "the C compiler no-such-cc is missing; install it"),
-        ("false", False, "Python.h is missing; install it"),
-        ("false", True, "false failed; `REQUIRE_C_KERNELS=1 make kernels` shows"),
-    ],
-)
-def test_a_failed_compilation_gives_one_line_and_leaves_no_stale_kernels(
-    setup, monkeypatch, tmp_path, capsys, case
-):
-    compiler, has_headers, reason = case
-    (tmp_path / "_native.abi3.so").touch()
-    if has_headers:
-        (tmp_path / "Python.h").touch()
-    monkeypatch.setenv("CC", compiler)
-    monkeypatch.setattr(setup, "KERNELS", tmp_path)
-    monkeypatch.setattr(setup.sysconfig, "get_path", lambda _: tmp_path)
-    monkeypatch.setattr(setup, "pip", lambda *_: None)
-    setup.install_project(Path("python"))
-    (line,) = capsys.readouterr().out.splitlines()
-    assert mentions(line, "NumPy")
-    assert reason in line
-    assert not list(tmp_path.glob("*.so"))
-
-
-@pytest.mark.skipif(shutil.which("make") is None, reason="make is not installed")
-@pytest.mark.parametrize(
-    "name", ["avx2.h", "digest.h", "kernels.c", "kernels.h", "matrices.c", "module.c"]
-)
-def test_make_installs_again_after_a_change_of_the_kernels(tmp_path, name):
-    stamp = tmp_path / ".installed-cpu"
-    stamp.touch()
-
-    def is_current(*options):
-        command = ["make", "--question", *options, f"VENV={tmp_path}", "TORCH=cpu", stamp]
-        return subprocess.run(command, check=False, cwd=ROOT, capture_output=True).returncode == 0
-
-    assert is_current()
-    assert not is_current(f"--what-if=decoupled_diloco/kernels/{name}")
-
-
 def pins_of(lock: Path) -> dict[str, str]:
     return dict(x.split("==") for x in lock.read_text().splitlines() if not x.startswith("#"))
 

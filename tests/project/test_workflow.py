@@ -58,23 +58,23 @@ def run_ci(tmp_path):
 
 
 def test_a_whole_run_has_the_stages_of_the_workflow(run_ci):
-    assert run_ci() == (0, sorted(["kernels", *STAGES]))
+    assert run_ci() == (0, sorted(["environment", *STAGES]))
 
 
 @pytest.mark.parametrize("stage", STAGES)
 def test_a_stage_runs_alone(run_ci, stage):
-    assert run_ci(stage) == (0, ["kernels", stage])
+    assert run_ci(stage) == (0, ["environment", stage])
 
 
 @pytest.mark.parametrize("stage", STAGES)
 def test_a_failed_stage_fails_the_run_after_the_others_have_run(run_ci, stage, capfd):
-    assert run_ci(failing=stage) == (1, sorted(["kernels", *STAGES]))
+    assert run_ci(failing=stage) == (1, sorted(["environment", *STAGES]))
     summary = capfd.readouterr().out.partition("summary")[2]
     assert re.findall(r"(\S+) +FAILED", summary) == [stage]
 
 
 def test_no_stage_runs_without_an_environment(run_ci):
-    assert run_ci(failing="kernels") == (1, ["kernels"])
+    assert run_ci(failing="environment") == (1, ["environment"])
 
 
 @pytest.mark.parametrize("stage", ["test-chart", "test-fleets"])
@@ -109,7 +109,7 @@ def test_the_chart_is_tested_with_both_pinned_versions_of_helm(run_ci, tmp_path)
 
 @pytest.mark.parametrize(("failing", "code"), [("", 0), ("storm", 1)])
 def test_a_part_of_the_release_tier_runs_alone(run_ci, failing, code):
-    assert run_ci("--release", "storm", failing=failing) == (code, ["kernels", "storm"])
+    assert run_ci("--release", "storm", failing=failing) == (code, ["environment", "storm"])
 
 
 def test_the_scheduled_workflow_has_every_part_of_the_release_tier():
@@ -125,7 +125,7 @@ def test_only_the_fast_tests_run_without_an_installed_optional_program(run_ci, t
 
 
 def test_a_failed_early_image_build_is_left_to_the_container_stage(run_ci):
-    assert run_ci("test-containers", failing="images") == (0, ["kernels", "test-containers"])
+    assert run_ci("test-containers", failing="images") == (0, ["environment", "test-containers"])
 
 
 def test_an_unknown_stage_is_refused_before_anything_runs(run_ci):

@@ -20,7 +20,6 @@ import pytest
 from benchmarks.harness.provenance import provenance
 from benchmarks.harness.released import ROOT
 from decoupled_diloco.errors import Reason
-from decoupled_diloco.kernels import IMPLEMENTATION
 from diloco_fleet.report.text import markdown_table
 
 HEADING = "### Report of `make test-gpu`"
@@ -128,7 +127,7 @@ def _software() -> str:
     packages = [f"{x} {version(x)}" for x in ("decoupled-diloco", "grpcio", "numpy")]
     # The rest of a kernel's release may name the machine that it was built for.
     kernel = re.match(r"[\d.]*", platform.release())[0]
-    return f"Linux {kernel}, {', '.join(packages)}, kernels {IMPLEMENTATION}."
+    return f"Linux {kernel}, {', '.join(packages)}."
 
 
 def _devices() -> str:

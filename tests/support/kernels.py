@@ -2,11 +2,7 @@
 
 from __future__ import annotations
 
-import importlib
-import shutil
-
 import numpy as np
-import pytest
 
 from decoupled_diloco.codecs.base import BLOCK_SIZES
 from decoupled_diloco.kernels import Floats, Format, Kind
@@ -25,20 +21,6 @@ FINITE = (
 )
 NON_FINITE = (0x7F800000, 0xFF800000, 0x7FC00000, 0x7F800001, 0xFFC12345, 0x7FFFFFFF)
 FLAVORS = ("normal", "denormal", "wide", "ties", "zeros", "special", "bits")
-
-
-def compiler() -> str | None:
-    return shutil.which("cc") or shutil.which("gcc") or shutil.which("clang")
-
-
-def native():
-    """Returns the C extension. Its absence is a failure wherever it could have been built."""
-    try:
-        return importlib.import_module("decoupled_diloco.kernels._native")
-    except ImportError as error:
-        if compiler() is None:
-            pytest.skip("there is no C compiler")
-        pytest.fail(f"the C kernels are missing ({error}); python setup.py build_ext --inplace")
 
 
 def randn(num_elements: int, seed: int = 0) -> Floats:
@@ -74,10 +56,7 @@ def awkward(rng: np.random.Generator, num_elements: int, flavor: str) -> Floats:
 
 
 def blank(layout: Format, num_elements: int, offset: int = 0) -> Buffers:
-    """Returns room for a vector, ``offset`` bytes off alignment.
-
-    Scales and codes each end where their allocation ends, so AddressSanitizer sees any overrun.
-    """
+    """Returns room for a vector, ``offset`` bytes off alignment."""
     sizes = layout.scale_bytes(num_elements), layout.code_bytes(num_elements)
     return Buffers(*layout, *(np.full(offset + x, 0xA5, np.uint8)[offset:].data for x in sizes))
 

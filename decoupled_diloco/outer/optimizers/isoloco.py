@@ -8,14 +8,14 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import cached_property
 from itertools import pairwise
 from typing import ClassVar, Final, NamedTuple
 
 import numpy as np
 
-from decoupled_diloco.kernels import Floats, Sum, backend
+from decoupled_diloco.kernels import Floats, Sum, backend, linalg
 from decoupled_diloco.layout import Piece
 from decoupled_diloco.outer.optimizer import OuterOptimizer
 from decoupled_diloco.values.versions import SLAB
@@ -26,6 +26,8 @@ _ITERATIONS: Final = 5
 
 MIN_NORM: Final = 1e-30
 """Norm below which fp32 cannot resolve a direction."""
+
+Product = Callable[[Floats, Floats], Floats]
 
 
 class Isoloco(OuterOptimizer):
@@ -43,7 +45,11 @@ class Isoloco(OuterOptimizer):
 
     def merged(self, gradient: Sum) -> Sum:
         """See `OuterOptimizer`."""
-        return Sum(self._tiling.flattened(gradient))
+        return Sum(self._tiling.flattened(gradient, self.flatten))
+
+    def flatten(self, tile: Floats) -> None:
+        """Calls `flatten`. A replay of an older tape has another product."""
+        flatten(tile)
 
 
 class Tile(NamedTuple):
@@ -89,7 +95,7 @@ class Tiling:
                 for rectangle in _rectangles(origin, piece.shape[1], low, high):
                     self.slabs[slab] += _cut(rectangle, side)
 
-    def flattened(self, gradient: Floats | Sum) -> Floats:
+    def flattened(self, gradient: Floats | Sum, flatten: Callable[[Floats], None]) -> Floats:
         """Returns the range of a gradient as a new fp32 [n], with every tile flattened."""
         vector = gradient.dense() if isinstance(gradient, Sum) else gradient.copy()
 
@@ -127,7 +133,7 @@ def _cut(whole: Tile, side: int) -> Iterator[Tile]:
             yield whole._replace(start=whole.start + low, columns=high - low)
 
 
-def flatten(matrix: Floats) -> None:
+def flatten(matrix: Floats, product: Product = linalg.product) -> None:
     """Evens out the singular values of fp32 [k, n] in place, and keeps its norm; k is at most n.
 
     Newton and Schulz's iteration ``X = p(X X^T) X`` runs on the small matrix ``X X^T``, so only two
@@ -138,27 +144,21 @@ def flatten(matrix: Floats) -> None:
     if not MIN_NORM <= norm <= 1 / MIN_NORM:
         return
     unit *= np.float32(1 / norm)
-    gram = _product(unit, unit.T)
-    total = factor = _polynomial(gram)
+    gram = product(unit, unit.T)
+    total = factor = _polynomial(gram, product)
     for _ in range(_ITERATIONS - 1):
-        gram = _product(_product(factor, gram), factor)
-        factor = _polynomial(gram)
-        total = _product(factor, total)
-    flat = _product(total, unit)
+        gram = product(product(factor, gram), factor)
+        factor = _polynomial(gram, product)
+        total = product(factor, total)
+    flat = product(total, unit)
     np.multiply(flat, np.float32(norm / _norm(flat)), out=matrix)
 
 
-def _polynomial(gram: Floats) -> Floats:
+def _polynomial(gram: Floats, product: Product) -> Floats:
     constant, linear, quadratic = _POLYNOMIAL
-    result = quadratic * _product(gram, gram) + linear * gram
+    result = quadratic * product(gram, gram) + linear * gram
     result.ravel()[:: len(gram) + 1] += constant
     return result
-
-
-def _product(left: Floats, right: Floats) -> Floats:
-    product = np.empty((len(left), right.shape[1]), np.float32)
-    backend.matmul(left, right, product)
-    return product
 
 
 def _norm(matrix: Floats) -> float:

@@ -46,12 +46,16 @@ class IsolocoWide(OuterOptimizer):
     def matrix(self, gradient: Floats) -> None:
         """See `OuterOptimizer`. Except under `CLASSIC`, elements that are zero stay zero."""
         if self.run.recipe == CLASSIC:
-            flatten(gradient)
+            self.flatten(gradient)
             return
         # A script that never chose flattening may prune or freeze single weights with a mask.
         is_moved = gradient != 0
-        flatten(gradient)
+        self.flatten(gradient)
         gradient *= is_moved
+
+    def flatten(self, matrix: Floats) -> None:
+        """Calls `flatten`. A replay of an older tape has other arithmetic."""
+        flatten(matrix)
 
 
 def flatten(matrix: Floats) -> None:
@@ -59,35 +63,36 @@ def flatten(matrix: Floats) -> None:
 
     Each band keeps its own norm. One that is zero or not finite stays as it is.
     """
-    rows, columns = matrix.shape
-    num_bands = math.ceil(min(rows, columns) / MAX_SIDE)
-    for band in np.array_split(matrix, num_bands, axis=0 if rows <= columns else 1):
+    for band in bands_of(matrix):
         _flatten_band(band)
 
 
-def _flatten_band(matrix: Floats) -> None:
-    norm = linalg.norm(matrix)
+def bands_of(matrix: Floats) -> list[Floats]:
+    """Cuts the shorter side evenly, into views of at most `MAX_SIDE`."""
+    rows, columns = matrix.shape
+    num_bands = math.ceil(min(rows, columns) / MAX_SIDE)
+    return np.array_split(matrix, num_bands, axis=0 if rows <= columns else 1)
+
+
+def _flatten_band(band: Floats) -> None:
+    norm = linalg.norm(band)
     if not MIN_NORM <= norm <= 1 / MIN_NORM:
         return
-    rows, columns = matrix.shape
-    matrix *= np.float32(math.sqrt(min(rows, columns)) / norm)
-    if rows <= columns:
-        flat = linalg.product(_whitener(matrix), matrix, rounds=True)
-    else:
-        flat = linalg.product(matrix, _whitener(matrix.T), rounds=True)
-    np.multiply(flat, np.float32(norm / linalg.norm(flat)), out=matrix)
-
-
-def _whitener(wide: Floats) -> Floats:
-    """Returns ``(X X^T + SHIFT)^-1 + SLOPE`` as [k, k], for X of [k, n] with squared norm k."""
-    diagonal = np.diag_indices(len(wide))
-    shifted = linalg.gram(wide, rounds=True)
-    shifted[diagonal] += np.float32(SHIFT)
+    wide = band if len(band) <= band.shape[1] else band.T
+    unit = np.float32(math.sqrt(len(wide)) / norm)
+    flat = wide * unit
+    factor = np.zeros((len(wide), len(wide)), np.float32)
+    np.fill_diagonal(factor, SHIFT)
+    linalg.add_gram(flat, 1.0, factor)
     try:
-        result = linalg.gram(linalg.inverse_factor(shifted).T, rounds=True)
+        linalg.invert_factor(factor)
     except ArithmeticError:
-        # Rounding errors grow with k. If they ever outweigh the shift, the run must still go on.
-        logger.warning("a matrix of %d by %d is merged without flattening", *wide.shape)
-        result = np.zeros_like(shifted)
-    result[diagonal] += np.float32(SLOPE)
-    return result
+        # Rounding errors grow with the side. If they ever outweigh the shift, the run must go on.
+        logger.warning("a matrix of %d by %d is merged without flattening", *band.shape)
+        return
+    # With this factor M, the inverse of X X^T + SHIFT is M^T M.
+    linalg.multiply(factor, flat)
+    linalg.multiply(factor, flat, transposed=True)
+    wide *= SLOPE * unit
+    flat += wide
+    np.multiply(flat, np.float32(norm / linalg.norm(flat)), out=wide)

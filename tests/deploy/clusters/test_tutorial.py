@@ -53,8 +53,8 @@ PORTS = ("SYNCHRONIZER_PORT", "STANDBY_PORT", "STATUS_PORT", "STANDBY_STATUS_POR
 
 
 def copy_clone(target: Path) -> Path:
-    """Copies the tracked files, the compiled kernels and any wheel of torch."""
-    built = (*ROOT.glob("decoupled_diloco/kernels/*.so"), *ROOT.glob("wheels/*.whl"))
+    """Copies the tracked files and any wheel of torch."""
+    built = ROOT.glob("wheels/*.whl")
     for name in (*run("git", "ls-files").splitlines(), *(x.relative_to(ROOT) for x in built)):
         (target / name).parent.mkdir(parents=True, exist_ok=True)
         shutil.copy2(ROOT / name, target / name, follow_symlinks=False)

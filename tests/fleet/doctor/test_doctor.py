@@ -15,7 +15,6 @@ from torch import nn
 from benchmarks.harness.polling import until
 from decoupled_diloco import machine
 from decoupled_diloco.errors import DilocoError, Reason
-from decoupled_diloco.kernels import backend
 from decoupled_diloco.layout import Share
 from decoupled_diloco.protocol import ProtocolRange
 from decoupled_diloco.security.identity import Role
@@ -43,7 +42,6 @@ NOWHERE = "127.0.0.1:1"
 def small(monkeypatch, tmp_path):
     monkeypatch.setattr(client, "MOST_BYTES", 2 * client.MESSAGE_BYTES)
     monkeypatch.setattr(examination, "free_memory", lambda: 8 << 30)
-    monkeypatch.setattr(backend, "IMPLEMENTATION", "C")  # also where there is no compiler
     monkeypatch.chdir(tmp_path)
 
 
@@ -233,15 +231,6 @@ async def test_another_clock_and_another_release_are_warnings(monkeypatch):
     assert having("warn", found) == {"clock", "versions"}
     assert found["clock"]["values"]["offset_s"] == pytest.approx(600, abs=10)
     assert "behind the leader" in found["clock"]["detail"]
-
-
-async def test_numpy_kernels_are_a_warning_with_the_remedy(monkeypatch):
-    monkeypatch.setattr(backend, "IMPLEMENTATION", "NumPy")
-    async with serving() as fleet:
-        found = await doctor(fleet.address, "--probe-seconds", 0)
-    assert having("warn", found) == {"kernels"}
-    assert found["kernels"]["detail"] == "NumPy on both sides"
-    assert "install gcc" in found["kernels"]["remedy"]
 
 
 async def test_a_budget_that_is_spent_is_not_taken_for_a_bad_link(monkeypatch):

@@ -10,13 +10,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from decoupled_diloco.kernels import backend
 from decoupled_diloco.layout import TensorSpec, layout_in
 from decoupled_diloco.protocol import ours
 from decoupled_diloco.telemetry.metrics import version
 from decoupled_diloco.v1.admin_pb2 import GetRunResponse
 from decoupled_diloco.v1.probe_pb2 import ProbeResponse
-from decoupled_diloco.v1.trace_pb2 import Platform
 from diloco_fleet.commands.doctor import command
 from diloco_fleet.doctor import contact, machine
 from diloco_fleet.doctor.examination import check_bandwidth
@@ -88,21 +86,6 @@ def test_only_this_release_and_the_one_before_work_together(release, protocol, s
     run = GetRunResponse(protocol_version=protocol)
     found = contact.check_versions(run, ProbeResponse(release=release))
     assert (found.status, found.values["there"]) == (status, f"diloco {release}")
-
-
-@pytest.mark.parametrize(
-    ("here", "theirs", "detail", "slow"),
-    [
-        ("C", Platform(kernels="C"), "C on both sides", ""),
-        ("C", Platform(kernels="NumPy"), "here C; there NumPy", "on the synchronizer"),
-        ("NumPy", None, "here NumPy; there not known", "on this machine"),
-    ],
-)
-def test_the_side_with_numpy_kernels_is_named(monkeypatch, here, theirs, detail, slow):
-    monkeypatch.setattr(backend, "IMPLEMENTATION", here)
-    found = contact.check_kernels(None if theirs is None else ProbeResponse(platform=theirs))
-    assert (found.detail, found.status) == (detail, "warn" if slow else "ok")
-    assert found.remedy.partition(":")[0] == slow
 
 
 def test_unwritable_folder_fails():

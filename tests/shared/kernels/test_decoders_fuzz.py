@@ -12,7 +12,8 @@ import pytest
 
 from decoupled_diloco.codecs import Codec, get_codec
 from decoupled_diloco.errors import DilocoError, Reason
-from decoupled_diloco.kernels import Format, Kind, Sum
+from decoupled_diloco.kernels import Coded, Format, Kind, Sum, Term, Units, backend
+from decoupled_diloco.kernels.formats import Buffers
 from decoupled_diloco.outer import FragmentState, OuterSettings, OuterStep
 from decoupled_diloco.storage.fragment_files import (
     LogEntry,
@@ -24,7 +25,7 @@ from decoupled_diloco.storage.fragment_files import (
 )
 from decoupled_diloco.storage.store_format import seal
 from decoupled_diloco.values.versions import Version
-from tests.support.kernels import FORMATS, blank, native, randn
+from tests.support.kernels import FORMATS, blank, randn
 
 SIZE = 300
 STATE = FragmentState(published=randn(SIZE, 1), residual=randn(SIZE, 2), momentum=randn(SIZE, 3))
@@ -141,7 +142,8 @@ def test_an_odd_checkpoint_with_a_valid_checksum_gives_a_usable_state_or_a_value
 
 
 def test_raw_calls_with_nearly_right_sizes_succeed_or_raise():
-    c, rng, outcomes = native(), random.Random(0), Counter()
+    rng = random.Random(0)
+    outcomes = Counter()
 
     def near(number: int) -> int:
         return number if rng.random() < 0.96 else max(0, number + rng.choice([-1024, -1, 1, 1024]))
@@ -154,23 +156,25 @@ def test_raw_calls_with_nearly_right_sizes_succeed_or_raise():
         layout = Format(kind, 0 if kind.bits > 8 else 2 ** rng.randint(1, 10))
         _, block, scales, codes = blank(layout, near(length), rng.randrange(4))
         scales[:], codes[:] = rng.randbytes(len(scales)), rng.randbytes(len(codes))
-        return near(kind), near(block), scales, codes
+        return Buffers(near(kind), near(block), scales, codes)
+
+    def encode(n: int) -> None:
+        cuts = sorted(rng.sample(range(1, n), min(n - 1, rng.choice([0, 9]))))
+        units = Units(np.diff([0, *cuts, near(n)]))
+        factors = np.linspace(-1, 1, len(units))
+        total = Sum(*(Term(Coded(n, vector(n)), factors) for _ in range(2)), units=units)
+        total.squares()
+        total.encode_to(Coded(n, vector(n)), rng.choice([floats(n), None]))
+
+    def step(n: int) -> None:
+        old, new = (tuple(floats(n) for _ in range(3)) for _ in range(2))
+        backend.outer_step(old, vector(n), (0.7, 0.9, 0.9, True), new, vector(n))
 
     for _ in range(1000):
         n = rng.choice([1, 255, 1023, 1024, 1025, rng.randint(1, 3000)])
-        span = near(rng.randrange(0, n, 1024)), near(n)
-        ends = np.array([*sorted(rng.sample(range(1, n), min(n - 1, rng.choice([0, 9])))), near(n)])
-        terms = tuple((vector(n), floats(rng.choice([1, len(ends)]))) for _ in range(2))
-        outputs = [
-            rng.choice([x, x, None]) for x in (vector(n), floats(n), np.zeros(near(len(ends))))
-        ]
-        old, new = (tuple(floats(n) for _ in range(3)) for _ in range(2))
-        for function, arguments in (
-            (c.combine, (terms, floats(1), ends, *span, *outputs)),
-            (c.outer_step, (old, vector(n), (0.7, 0.9, 0.9, True), *span, new, vector(n))),
-        ):
+        for function in (encode, step):
             try:
-                function(*arguments)
+                function(n)
                 outcomes[function, "ran"] += 1
             except ValueError:
                 outcomes[function, "refused"] += 1

@@ -1,4 +1,4 @@
-"""Sums and norms over several slabs, with either implementation and any number of threads."""
+"""Sums and norms over several slabs, with any number of threads."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from decoupled_diloco.codecs import get_codec
-from decoupled_diloco.kernels import Sum, Term, Units, backend, bytes_of, reference, use_threads
+from decoupled_diloco.kernels import Sum, Term, Units, backend, bytes_of, use_threads
 from decoupled_diloco.outer import FragmentState, OuterSettings, OuterStep
 from decoupled_diloco.values.versions import SLAB, copy_digest, digest_of_slabs
-from tests.support.kernels import native, randn
+from tests.support.kernels import randn
 from tests.support.properties import examples
 
 SIZES = [1, 1000, SLAB - 1001, 5, SLAB + 300, 77]
@@ -47,16 +47,12 @@ def everything(name: str) -> list[bytes]:
 
 
 @pytest.mark.parametrize("name", ["fp32", "bf16", "int8/1024", "int4", "e3m0/16"])
-def test_no_result_depends_on_the_threads_or_the_implementation(name, monkeypatch):
-    native()
+def test_no_result_depends_on_the_threads(name, monkeypatch):
     monkeypatch.setattr(backend, "_pools", {})
     expected = everything(name)
     for count in (2, 7):
         use_threads(count)
         assert everything(name) == expected
-    monkeypatch.setattr(backend, "combine", reference.combine)
-    monkeypatch.setattr(backend, "outer_step", reference.outer_step)
-    assert everything(name) == expected
 
 
 def test_a_sum_is_evaluated_in_fp32_from_left_to_right_with_a_factor_per_unit():
@@ -108,6 +104,5 @@ def test_zero_tiny_huge_and_infinite_units_each_get_their_own_norm():
 
 
 def test_terms_of_different_lengths_are_refused():
-    native()
-    with pytest.raises(ValueError, match="wrong size"):
+    with pytest.raises(ValueError, match="24 bytes instead of 20"):
         Sum(randn(5), randn(6)).dense()

@@ -12,7 +12,7 @@ import numpy as np
 
 from decoupled_diloco.codecs import get_codec
 from decoupled_diloco.errors import DilocoError, Reason
-from decoupled_diloco.kernels import Floats, Sum, backend
+from decoupled_diloco.kernels import Floats, Sum
 from decoupled_diloco.layout import Layout, Role, ranges_of
 from decoupled_diloco.outer import FragmentState, OuterSettings, OuterStep
 from decoupled_diloco.outer.matrices import MatrixWork, lookup_tables, matrices_in, of_vocabulary
@@ -20,6 +20,7 @@ from decoupled_diloco.outer.measuring import locally
 from decoupled_diloco.outer.optimizers.cgad import gate_at, numbers_at
 from decoupled_diloco.outer.optimizers.heloco import correcting
 from decoupled_diloco.outer.optimizers.isoloco import Tiling
+from decoupled_diloco.outer.optimizers.isoloco import flatten as flatten_tile
 from decoupled_diloco.outer.optimizers.isoloco_wide import flatten
 from decoupled_diloco.outer.step import Rule
 from decoupled_diloco.recipes import CLASSIC, WIDE_OPTIMIZERS
@@ -473,7 +474,7 @@ class Oracle:
         is_spared = spec.role is Role.EMBEDDING and is_early
         if settings.outer_optimizer == "isoloco" and not is_spared:
             tiling = Tiling(spec.pieces, settings.outer_tile, 0, spec.num_elements)
-            return Sum(tiling.flattened(merged))
+            return Sum(tiling.flattened(merged, flatten_tile))
         return merged
 
     def _flatten(self, matrix: Floats) -> None:
@@ -561,7 +562,7 @@ class Oracle:
         """
         settings = self._settings
         may_skip = settings.recipe != CLASSIC and settings.outer_optimizer in WIDE_OPTIMIZERS
-        is_plain = may_skip and (are_shards_apart or backend.IMPLEMENTATION != "C")
+        is_plain = may_skip and are_shards_apart
         self._is_plain[engine.core.state.term, global_step] = is_plain
         if is_plain:
             has_warned = engine.deps.warnings.counts[Reason.FLATTENING_SKIPPED] > 0

@@ -24,7 +24,11 @@ from tests.support.forking.client import MAX_REQUEST_BYTES, ForkClient, Request
 from tests.support.forking.programs import COMMANDS, LAUNCHERS, WRAPPERS, parse, runs_this_tree
 
 _PRELOADED = ("numpy.random", "torch", "torch._dynamo")  # an optimizer imports the last one
-_FOR_SCRIPTS = ("decoupled_diloco", "learner_client.learner", "learner_client.island.island")
+_FOR_SCRIPTS = (
+    "decoupled_diloco.kernels.loops",
+    "learner_client.learner",
+    "learner_client.island.island",
+)
 _FOR_COMMANDS = (
     *("learner_client.train.loop", "learner_client.train.evaluator", "synchronizer_server.server"),
     *("diloco_fleet.commands.run", "matplotlib.figure"),

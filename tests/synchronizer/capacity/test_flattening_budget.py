@@ -4,7 +4,6 @@ import math
 
 import pytest
 
-from decoupled_diloco.kernels import backend
 from decoupled_diloco.layout import TensorSpec, layout_in
 from decoupled_diloco.recipes import RECIPES
 from synchronizer_server.capacity.flattening import FlatteningBudget, Hub
@@ -64,7 +63,5 @@ def test_too_little_memory_is_a_lack():
     assert not lack_at(0.1, Hub(1.0, (8e9,)))
 
 
-def test_numpy_kernels_are_a_lack_and_a_passing_fault_is_none(monkeypatch):
-    monkeypatch.setattr(backend, "IMPLEMENTATION", "NumPy")
-    assert "C kernels" in lack_at(0.01, Hub.of_this_process(), width=32)
+def test_a_passing_fault_is_no_lack():
     assert not lack_at(0.01, ONE_CORE._replace(obstacle="shard 0 does not reach shard 1"))

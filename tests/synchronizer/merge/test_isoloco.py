@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from decoupled_diloco.kernels import backend, reference, use_threads
+from decoupled_diloco.kernels import use_threads
 from decoupled_diloco.layout import Piece, Role, TensorSpec, layout_in
 from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.outer.optimizers.isoloco import Tiling, flatten
@@ -70,12 +70,12 @@ def test_tiles_cover_each_matrix_once_and_keep_its_columns(side):
     np.testing.assert_array_equal(counts, is_matrix)
 
 
-def test_no_bit_depends_on_ranges_threads_or_kernels(monkeypatch):
+def test_no_bit_depends_on_ranges_or_threads():
     pieces = pieces_of((600, 501), (11,), (2, SLAB + 3), (70, 9))
     vector = normal(size := sum(x.num_elements for x in pieces))
 
     def flattened(start, stop):
-        return Tiling(pieces, 40, start, stop).flattened(vector[start:stop]).tobytes()
+        return Tiling(pieces, 40, start, stop).flattened(vector[start:stop], flatten).tobytes()
 
     whole = flattened(0, size)
     assert whole != vector.tobytes()
@@ -85,8 +85,6 @@ def test_no_bit_depends_on_ranges_threads_or_kernels(monkeypatch):
         assert whole == flattened(0, size)
     finally:
         use_threads(1)
-    monkeypatch.setattr(backend, "matmul", reference.matmul)
-    assert whole == flattened(0, size)
 
 
 def test_the_log_holds_the_flattened_gradient_for_a_nesterov_step():

@@ -133,7 +133,7 @@ async def test_non_finite_round_changes_nothing_and_the_run_continues(
         await until(watcher.follows)
         before = fleet.published()
         with monkeypatch.context() as patched:
-            patched.setattr("decoupled_diloco.kernels.backend.outer_step", lambda *_: False)
+            patched.setattr("decoupled_diloco.kernels.backend.outer_step", lambda *_: None)
             await rounds(fleet, a, 1)
         after = fleet.published()
         assert after[1][1] == before[1][1]

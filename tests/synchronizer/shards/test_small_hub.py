@@ -28,7 +28,9 @@ def warnings_of(fleet):
 async def test_all_take_the_plain_step_if_one_cannot_flatten(tmp_path, monkeypatch):
     def info(shard, current=Shard.info):
         report = current(shard)
-        report.has_c_kernels = shard is not odd.setdefault("shard", shard)
+        if shard is odd.setdefault("shard", shard):
+            report.cores = 1e-9
+            report.memory_limit_bytes = 10**8  # enough to join, but not to flatten
         return report
 
     odd, plain = {}, await resumed(tmp_path / "plain", 1, 2, NESTEROV)
@@ -36,7 +38,7 @@ async def test_all_take_the_plain_step_if_one_cannot_flatten(tmp_path, monkeypat
     async with scripted(tmp_path / "shards", 3, FAST) as fleet:
         await fleet.rounds(2)
         assert fleet.digests() == plain
-        assert "gcc" in warnings_of(fleet)
+        assert "GB of memory" in warnings_of(fleet)
 
 
 async def test_shards_flatten_once_they_reach_each_other(tmp_path, monkeypatch):

@@ -1,6 +1,6 @@
-"""The kernels in NumPy. They specify the C kernels, and replace them where no compiler exists.
+"""The kernels as plain formulas in NumPy, with which the tests compare the compiled loops.
 
-Every operation is a single IEEE operation in a fixed order, so both implementations give the same
+Every operation is a single IEEE operation in a fixed order, so both give the same
 bits on every processor. Only the payload of a NaN is unspecified. A range starts at a multiple of
 1024, and stops at one or at the end of the vector.
 """
@@ -12,8 +12,7 @@ from typing import Final
 import numpy as np
 from numpy.typing import NDArray
 
-from decoupled_diloco.kernels.formats import Buffers, Digests, Floats, Format, Kind
-from decoupled_diloco.values.versions import SLAB, slab_digest
+from decoupled_diloco.kernels.formats import Buffers, Floats, Format, Kind
 
 State = tuple[Floats, Floats, Floats]
 """Published copy, residual and momentum."""
@@ -28,11 +27,6 @@ _E3M0_VALUES: Final = np.array(
 )
 
 
-def copy(source: Floats | memoryview, target: Floats | memoryview) -> None:
-    """Copies contiguous memory into as many other bytes, which do not overlap it."""
-    np.frombuffer(target, dtype=np.uint8)[:] = np.frombuffer(source, dtype=np.uint8)
-
-
 def carry_over(
     values: Floats | memoryview, pushed: Floats | memoryview, published: Floats | memoryview
 ) -> None:
@@ -43,44 +37,7 @@ def carry_over(
         result += np.frombuffer(published, dtype=np.float32)
 
 
-def eliminate(rows: NDArray[np.float64], size: int) -> bool:
-    """Factorizes a symmetric matrix in place, and returns whether it is positive definite.
-
-    ``rows``, fp64 [size, 2 * size], holds the matrix beside the identity. The right half becomes
-    the inverse of the Cholesky factor.
-    """
-    for i, row in enumerate(rows):
-        if not row[i] > 0:
-            return False
-        row[:] /= np.sqrt(row[i])
-        rows[i + 1 :] -= row[i + 1 : size, None] * row
-    return True
-
-
-def matmul(left: Floats, right: Floats, product: Floats, rounds: bool = False, /) -> None:
-    """Writes the product of finite fp32 [m, k] and [k, n], which it does not overlap.
-
-    Each run of 256 terms is summed in order, and then the runs are. With ``rounds``, the factors,
-    which must be below 2^60, are first rounded to 12 significant bits. Every term is then exact, so
-    the C kernel can fuse it with its addition, at twice the speed.
-    """
-    if rounds:
-        left = _to_12_bits(left)
-        right = _to_12_bits(right)
-    product[:] = 0
-    for first in range(0, len(right), 256):
-        run = np.zeros(product.shape, dtype=np.float32)
-        for k in range(first, min(first + 256, len(right))):
-            run += left[:, k, None] * right[k]
-        product += run
-
-
-def _to_12_bits(matrix: Floats) -> Floats:
-    bits = (matrix.view(np.uint32) + np.uint32(0x800)) & np.uint32(0xFFFFF000)
-    return np.where(np.abs(matrix) < 2.0**-60, np.float32(0), bits.view(np.float32))
-
-
-def combine(  # noqa: PLR0917 - the C function takes no keywords
+def combine(  # noqa: PLR0917
     terms: tuple[tuple[Buffers, Floats], ...],
     scale: Floats,
     ends: NDArray[np.int64],
@@ -89,7 +46,6 @@ def combine(  # noqa: PLR0917 - the C function takes no keywords
     target: Buffers | None,
     residual: Floats | None,
     squares: NDArray[np.float64] | None,
-    digests: Digests | None = None,
 ) -> None:
     """Evaluates ``scale * (factor * vector + factor * vector + ...)`` from left to right.
 
@@ -103,7 +59,6 @@ def combine(  # noqa: PLR0917 - the C function takes no keywords
         residual: receives the result minus the decoded target. It may be one of the terms.
         squares: receives the result's sum of squares for each segment. No segment may cross
             ``start`` or ``stop``.
-        digests: receives the result's digest for each whole slab. ``start`` must start a slab.
     """
     lengths = np.diff(np.clip(ends, start, stop), prepend=start).astype(np.int64)
 
@@ -124,8 +79,6 @@ def combine(  # noqa: PLR0917 - the C function takes no keywords
                 values = result[first - start : ends[segment] - start]
                 block = _block_of_levels(terms, scale, int(segment))
                 squares[segment] = _sum_of_squares(values, first, block)
-        if digests is not None:
-            _hash(digests, start, result)
         if target is not None:
             _encode(target, start, result)
             if residual is not None:
@@ -140,7 +93,6 @@ def outer_step(  # noqa: PLR0917
     stop: int,
     new: State,
     update: Buffers,
-    digests: Digests | None = None,
 ) -> bool:
     """Takes the outer step on a range, and returns whether the new state is finite there.
 
@@ -152,7 +104,6 @@ def outer_step(  # noqa: PLR0917
         stop: the element after the last.
         new: receives the state after the step.
         update: receives the encoded change of the published copy.
-        digests: as for `combine`, of the new published copy.
     """
     learning_rate, mu, look_ahead = map(np.float32, optimizer[:3])
     published, residual, momentum = (vector[start:stop] for vector in old)
@@ -165,15 +116,7 @@ def outer_step(  # noqa: PLR0917
         _encode(update, start, exact - published)
         new_published[:] = published + _decode(update, start, stop)
         new_residual[:] = exact - new_published
-    if digests is not None:
-        _hash(digests, start, new_published)
     return bool(np.isfinite(new_residual).all())
-
-
-def _hash(digests: Digests, start: int, values: Floats) -> None:
-    for i in range(len(values) // SLAB):
-        digest = slab_digest(values[i * SLAB : (i + 1) * SLAB].view(np.uint8).data)
-        digests[start // SLAB + i] = np.frombuffer(digest, dtype=np.uint8)
 
 
 def _block_of_levels(terms: tuple[tuple[Buffers, Floats], ...], scale: Floats, segment: int) -> int:
@@ -187,7 +130,7 @@ def _sum_of_squares(values: Floats, first: int, block: int) -> float:
     """Computes partial sums in fp64, and adds them in order.
 
     Element i goes to partial sum ``i % _LANES``. With a ``block`` it goes to ``i // block``: those
-    sums are exact in any order, so the C kernels compute them from the integer levels.
+    sums are exact in any order, as the levels are integers.
     """
     width = block or _LANES
     padded = np.pad(values.astype(np.float64), (first % width, -(first + len(values)) % width))
