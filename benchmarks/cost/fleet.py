@@ -22,6 +22,7 @@ from benchmarks.harness.synchronizer import scrape
 from benchmarks.peers.fleet import ALLOCATOR_VARIABLES, OURS, run_flags, synchronizer_of
 from benchmarks.peers.job import Job
 from benchmarks.peers.worker import LEAST_COSINE, LEAST_COSINE_OF_FAST, least_cosine
+from benchmarks.speed.stand_in import WIDTH
 from decoupled_diloco.recipes import CLASSIC, FAST
 from diloco_fleet.local.plan import free_ports
 from diloco_fleet.local.standby import find_redis_server, write_key
@@ -150,12 +151,14 @@ def running(
     *,
     recipe: str = CLASSIC,
     has_standby: bool = False,
+    width: int = WIDTH,
 ) -> Iterator[Fleet]:
     """Starts a fleet from a source tree. On exit, kills its processes and removes its stores."""
     job = Job(
         system=OURS,
         millions=millions,
         workers=learners,
+        width=width,
         recipe=recipe,
         codec=codec,
         heartbeat_timeout_s=60,

@@ -47,7 +47,7 @@ class Follower:
     def __init__(self, job: Job, addresses: Sequence[str]) -> None:
         self._job = job
         self._addresses = addresses
-        self._model = StandIn(job.millions, TENSORS)
+        self._model = StandIn(job.millions, TENSORS, job.width)
         self._stepper = Stepper()
         self._stages = synchronisations(
             job, self._model, lambda: self._stepper.merge_every_fragment(self._learner)

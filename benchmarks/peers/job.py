@@ -21,6 +21,7 @@ class Job:
 
     Attributes:
         system: ours, torchft or hivemind.
+        width: the columns of each matrix, in `benchmarks.cost`.
         far_workers: so many of the workers, the last ones, are in a second site.
         has_site_shards: each worker's host has a shard of ours, and the first has the leader too.
         recipe: ours. Classic takes the peers' outer step, with error feedback.
@@ -32,6 +33,7 @@ class Job:
     system: str
     millions: float
     workers: int
+    width: int = 512
     far_workers: int = 0
     has_site_shards: bool = False
     heartbeat_timeout_s: float = 5.0

@@ -1,36 +1,74 @@
-"""The time of a full sync, today and in the previous release."""
+"""The time of a full sync, of the hub and of `learner.step`, today and in the previous release."""
 
 from __future__ import annotations
 
 import signal
-import statistics
-from collections.abc import Sequence
-from contextlib import ExitStack
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, ExitStack
 from pathlib import Path
+from statistics import median
 from typing import Final
 
 import click
 
-from benchmarks.cost.fleet import running
+from benchmarks.cost.fleet import Fleet, running
 from benchmarks.cost.measurements import LEARNERS
 from benchmarks.harness.released import LATEST, ROOT, built
+from benchmarks.speed import stall
 from benchmarks.speed.measuring import summary
+from decoupled_diloco.kernels import this_platform
+from decoupled_diloco.recipes import FAST
 from diloco_fleet.report.text import markdown_table
 
 CODECS: Final = ("bf16", "int4")
 _SYNCS_PER_TURN: Final = 4
+_WIDE: Final = 2048
+_STALL: Final = (30.0, 16, 0.2, FAST)
+"""Millions of parameters, steps, seconds per step and recipe, for `stall.run_fleet`."""
 
 
 def sync_seconds(
     sources: Sequence[Path], millions: float, codec: str, turns: int
 ) -> list[list[float]]:
-    """Returns the wall time of each sync of each source's fleet, after one that warms up.
+    """Returns the wall time of each sync of each source's fleet, under Nesterov."""
+
+    def measure(fleet: Fleet) -> list[float]:
+        return [fleet.synchronise().seconds for _ in range(_SYNCS_PER_TURN)]
+
+    return _in_turns([running(x, millions, codec, LEARNERS) for x in sources], measure, turns)
+
+
+def hub_seconds(sources: Sequence[Path], millions: float, turns: int) -> list[list[float]]:
+    """Returns the CPU time of each source's synchronizer in each sync of a wide model."""
+
+    def measure(fleet: Fleet) -> list[float]:
+        began = fleet.leader.process.cpu_s()
+        fleet.synchronise()
+        fleet.settle()
+        return [fleet.leader.process.cpu_s() - began]
+
+    fleets = [running(x, millions, "int4", LEARNERS, recipe=FAST, width=_WIDE) for x in sources]
+    return _in_turns(fleets, measure, turns)
+
+
+def step_seconds(released: Path, turns: int) -> list[list[float]]:
+    """Returns the mean time in `learner.step` in each fleet of today and of the release."""
+    found = stall.take_turns(released, turns, *_STALL)
+    return [[x[stall.FAST][stall.MEAN_CALL] / 1e3 for x in own] for own in found.values()]
+
+
+def _in_turns(
+    starts: Sequence[AbstractContextManager[Fleet]],
+    measure: Callable[[Fleet], list[float]],
+    turns: int,
+) -> list[list[float]]:
+    """Measures each fleet, after one sync that warms up.
 
     The fleets take turns, because the speed of a shared machine drifts within a minute.
     """
-    seconds: list[list[float]] = [[] for _ in sources]
+    seconds: list[list[float]] = [[] for _ in starts]
     with ExitStack() as stack:
-        fleets = [stack.enter_context(running(x, millions, codec, LEARNERS)) for x in sources]
+        fleets = [stack.enter_context(x) for x in starts]
         for fleet in fleets:
             fleet.join_all()
             fleet.synchronise()
@@ -38,7 +76,7 @@ def sync_seconds(
         order = list(zip(fleets, seconds, strict=True))
         for _ in range(turns):
             for fleet, own in order:
-                own.extend(fleet.synchronise().seconds for _ in range(_SYNCS_PER_TURN))
+                own.extend(measure(fleet))
                 fleet.settle()
             order.reverse()
     return seconds
@@ -59,18 +97,24 @@ def main(codecs: Sequence[str], millions: float, turns: int, released: Path | No
     """Measures and prints."""
     if released is not None and not any(released.glob("decoupled_diloco/kernels/*.so")):
         raise click.ClickException(f"{released} has no C kernels; run `make kernels` there")
-    rows = []
+    times = {}
     with ExitStack() as stack:
         # SIGTERM must unwind the stacks too, because they remove gigabytes of stores.
         previous = signal.signal(signal.SIGTERM, signal.default_int_handler)
         stack.callback(signal.signal, signal.SIGTERM, previous)
-        sources = ROOT, released or stack.enter_context(built(LATEST))
+        released = released or stack.enter_context(built(LATEST))
+        sources = ROOT, released
+        model = f"{millions:g}M x {LEARNERS}"
         for codec in codecs:
-            case = f"{millions:g}M x {LEARNERS}, {codec}"
-            today, before = sync_seconds(sources, millions, codec, turns)
-            ratio = statistics.median(today) / statistics.median(before)
-            rows.append([case, summary(today), summary(before), f"{ratio:.2f}"])
-    print(markdown_table(["full sync, s", "today", LATEST, "ratio"], rows))
+            times[f"full sync, {model}, {codec}"] = sync_seconds(sources, millions, codec, turns)
+        times[f"hub's CPU in a sync, {model}, {_WIDE} wide"] = hub_seconds(sources, millions, turns)
+        times[f"`learner.step`, {_STALL[0]:g}M x 2"] = step_seconds(released, -(-turns // 2))
+    rows = [
+        [case, summary(today), summary(before), f"{median(today) / median(before):.2f}"]
+        for case, (today, before) in times.items()
+    ]
+    print(markdown_table(["seconds", "today", LATEST, "ratio"], rows))
+    print(f"Today's hub flattens with {this_platform().kernels}.")
 
 
 if __name__ == "__main__":

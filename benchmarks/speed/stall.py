@@ -127,10 +127,10 @@ def run_fleet(millions: float, steps: int, step_s: float, recipe: str) -> dict[s
     return figures
 
 
-def take_turns(num_turns: int, *arguments: object) -> dict[str, Turns]:
+def take_turns(release: Path, num_turns: int, *arguments: object) -> dict[str, Turns]:
     """Calls `run_fleet` with today's source and the release's in turns, in new processes."""
     turns: dict[str, Turns] = {TODAY: [], LATEST: []}
-    with built(LATEST) as release, ExitStack() as stack:
+    with ExitStack() as stack:
         fleet = DeviceFleet(stack, device="cpu")
         order = [(TODAY, ROOT), (LATEST, release)]
         for _ in range(num_turns):
@@ -149,7 +149,8 @@ def take_turns(num_turns: int, *arguments: object) -> dict[str, Turns]:
 @click.option("--recipe", type=click.Choice(["fast", "classic"]), default="fast")
 def main(millions: float, steps: int, step_s: float, num_turns: int, recipe: str) -> None:
     """Measures and publishes."""
-    turns = take_turns(num_turns, millions, steps, step_s, recipe)
+    with built(LATEST) as release:
+        turns = take_turns(release, num_turns, millions, steps, step_s, recipe)
 
     def repeats(source: str, condition: str, label: str = MEAN_CALL) -> list[float]:
         return [turn[condition][label] for turn in turns[source]]

@@ -13,10 +13,10 @@ WIDTH: Final = 512
 class StandIn(nn.Module):
     """``num_tensors`` equal matrices with about ``millions`` million parameters in all."""
 
-    def __init__(self, millions: float, num_tensors: int) -> None:
+    def __init__(self, millions: float, num_tensors: int, width: int = WIDTH) -> None:
         super().__init__()
-        rows = max(1, round(millions * 1e6 / num_tensors / WIDTH))
-        self.matrices = nn.ParameterList(torch.rand(rows, WIDTH) for _ in range(num_tensors))
+        rows = max(1, round(millions * 1e6 / num_tensors / width))
+        self.matrices = nn.ParameterList(torch.rand(rows, width) for _ in range(num_tensors))
 
     @torch.no_grad()
     def train_a_step(self) -> None:

@@ -1,5 +1,6 @@
 """`make bench-regression` lets two fleets take turns, and reports the ratio of their medians."""
 
+import re
 from contextlib import nullcontext
 from types import SimpleNamespace
 from unittest.mock import Mock
@@ -27,5 +28,8 @@ def test_each_fleet_goes_first_equally_often(monkeypatch):
 def test_a_slower_median_is_reported_and_does_not_fail(monkeypatch, tmp_path):
     monkeypatch.setattr(regression, "built", lambda _: nullcontext(tmp_path))
     monkeypatch.setattr(regression, "sync_seconds", lambda *_: [[1, 15, 99], [9, 10, 11]])
+    monkeypatch.setattr(regression, "hub_seconds", lambda *_: [[7], [10]])
+    monkeypatch.setattr(regression, "step_seconds", lambda *_: [[9], [10]])
     result = CliRunner().invoke(regression.main, [])
     assert (result.exit_code, result.output.count("1.50")) == (0, 2)
+    assert re.findall(r"0\.[79]0\b", result.output) == ["0.70", "0.90"]
