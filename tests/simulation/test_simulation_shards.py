@@ -34,7 +34,7 @@ def check_seeds(seeds, **options):
 
 @pytest.mark.integration
 @pytest.mark.parametrize(
-    "seeds", [range(4), *(pytest.param(range(x, x + 25), marks=RELEASE) for x in range(4, 200, 25))]
+    "seeds", [range(7), *(pytest.param(range(x, x + 25), marks=RELEASE) for x in range(4, 200, 25))]
 )
 def test_no_invariant_is_broken_by_drawn_faults(seeds):
     counts = [x.counts for x in check_seeds(seeds)]
