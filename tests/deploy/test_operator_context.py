@@ -92,7 +92,7 @@ def test_standby_in_another_cluster_is_found_when_the_hub_is_lost(
         ("snapshot list --context hub", ("PATH or URL",)),
         ("export runs/x --context hub --out x", ("RUN or --context", "not both")),
         ("status typo", ("runs/typo", "no such context")),
-        ("status hub --namespace run", ("namespace run", "context hub", "no synchronizer")),
+        ("status site --namespace run", ("namespace run", "context site", "no synchronizer")),
     ],
 )
 @pytest.mark.usefixtures("clusters")
