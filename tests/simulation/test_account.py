@@ -41,7 +41,7 @@ def test_reported_shares_match_the_model_through_kills_and_a_failover(seed):
         assert status.record_term > 1
         for row in status.learners:
             tokens = [x.num_tokens * (x.learner_id == row.learner_id) for x in fleet.steps]
-            true_share = fleet.merged_share(row.learner_id)
+            true_share = fleet.merged_share(row.learner_id, may_lag=True)
             assert row.merged_share == pytest.approx(true_share, abs=0.03)
             assert row.tokens_processed == pytest.approx(sum(tokens), rel=0.02)
         if has_leases:

@@ -98,10 +98,14 @@ class MarkedFleet(SimulatedFleet):
         versions = enumerate(self.engine.updates.versions())
         return np.array([states[x].published[: len(self.steps)] != 0 for x in versions])
 
-    def merged_share(self, learner_id: str) -> float:
-        """Reads a learner's share from the model, up to the newest mark of each fragment."""
+    def merged_share(self, learner_id: str, *, may_lag: bool = False) -> float:
+        """Reads a learner's share from the model, up to the newest mark of each fragment.
+
+        With ``may_lag``, that is its own newest mark, because its later work is still on the way.
+        """
         tokens = np.array([x.num_tokens * (x.learner_id == learner_id) for x in self.steps])
-        rows = [np.trim_zeros(row, "b") for row in self.marks()]
+        counts = (tokens > 0) | (not may_lag)
+        rows = [np.trim_zeros(row[: len(tokens)] * counts, "b") for row in self.marks()]
         return sum(tokens[: len(x)] @ x for x in rows) / sum(tokens[: len(x)].sum() for x in rows)
 
 
