@@ -7,9 +7,16 @@ from __future__ import annotations
 
 from unittest import mock
 
+from synchronizer_server.capacity.flattening import FlatteningBudget
 from synchronizer_server.cli import main
-from synchronizer_server.leader.flattening import Flattening
+
+_SKIPS = (
+    "synchronizer_server.capacity.flattening.FlatteningBudget.skips"
+    if hasattr(FlatteningBudget, "skips")
+    else "synchronizer_server.leader.flattening.Flattening.skips"
+)
+"""This module also runs on release 0.8.0, in which the budget decides."""
 
 if __name__ == "__main__":
-    with mock.patch.object(Flattening, "skips", return_value=False):
+    with mock.patch(_SKIPS, return_value=False):
         main()
