@@ -169,7 +169,7 @@ def _decode(vector: Located, at: int, count: int, tile: Pointer) -> Pointer:
 def _int2_scale(tile: Pointer, first: int, block: int, largest: float32) -> Any:
     """Returns a block's scale.
 
-    It is at least that of INT4, so no outlier is clipped. It is at most the largest magnitude, so a
+    It is at least INT4's scale, so no outlier is clipped. It is at most the largest magnitude, so a
     block of equal magnitudes keeps them.
     """
     sums = repeat(float32(0))
@@ -350,7 +350,7 @@ def combine(
 
     Args:
         vectors: a `Located` for each term, [terms, 4].
-        factors: those of each term and then the scale, [terms + 1, segments].
+        factors: each term's factors and then the scale, [terms + 1, segments].
         ends: the index after each segment.
         target: receives the encoded sum, unless there are squares.
         residual_at: receives what the encoding loses, unless it is 0. It may be one of the terms.

@@ -28,7 +28,7 @@ class Activity:
     Attributes:
         state: ``idle`` once it has left, or while a new process has not stepped.
         global_step: the run's global step at its last report.
-        local_step: that of its last report; None for a new process.
+        local_step: the local step in its last report; None for a new process.
         step_s: the duration of a step in that report.
         num_tokens: the tokens of its steps.
         stepping: as in `Summary`.
