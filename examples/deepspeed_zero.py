@@ -2,7 +2,14 @@
 
     diloco run --learners 2 --global-steps 100 -- deepspeed --num_gpus 2 examples/deepspeed_zero.py
 
-See docs/integrations.md#deepspeed.
+Without GPUs, set DS_ACCELERATOR=cpu. Inside a shell script, give the `deepspeed` launcher
+`--master_port $MASTER_PORT`. The learners of a run may differ in their ZeRO stage. DeepSpeed's
+schedulers count the steps of their own process, unless you hand them to a `LearnerCallback`.
+
+Offloading to NVMe, MoE layers, quantized weights, and pipeline, tensor and sequence parallelism are
+refused before the join, as are some rarer options. fp16, resuming from DeepSpeed's own checkpoints
+and its compiled optimizers are untested, and our image has no nvcc to compile those. A restart
+forgets the loss scale of fp16. See docs/integrations.md#deepspeed.
 """
 
 import argparse

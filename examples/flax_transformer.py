@@ -5,7 +5,22 @@ r"""Pre-trains a Flax transformer over bytes, sharded over all devices of this p
         --evaluate-command "python examples/flax_transformer.py --evaluate" \
         -- python examples/flax_transformer.py
 
-See docs/integrations.md.
+A CPU build of torch suffices. docs/integrations.md#jax has the basics. For a loop of your own:
+
+- Read the trees again from `learner.state` after each call of `batches`.
+- With linen, pass `buffers=variables["batch_stats"]`. Hand over a `TrainState` by its fields, as in
+  `JaxLearner(state.params, (state.opt_state, state.step))`.
+- `JaxEvaluator` and `load_published` need the same `axes`, `tied` and `buffers` as the learner.
+- If `learner.status.state_source` is `peer` or `fresh`, the learner has the script's own `private`.
+  Seed the keys with `learner.seed()` then, and begin an average at `learner.params`.
+- Updates reach `params`, and the copies in optax's MADGRAD, COCOB, Mechanic and SAM. Pass master
+  weights as `params`. Schedule-free optimizers are refused.
+- Each call of `learner.step` is one inner step. If it covers several, as under `lax.scan`, lower
+  `sync_interval`.
+- A tree from `jax_utils.replicate` is stored and sent once for each device, so prefer a replicated
+  sharding. An update replaces whole arrays, so a device briefly holds those leaves twice.
+- PyTorch learners can share the run through `rename`, but no optimizer state passes between the two
+  libraries. The checks of a model's weights, and of equal batches, need PyTorch.
 """
 
 import argparse

@@ -3,7 +3,11 @@
     diloco run --learners 2 --global-steps 200 -- \
         torchrun --nproc-per-node 4 examples/megatron_gpt.py book.txt --tensor 2 --pipeline 2
 
-Only `main` differs from a script without DiLoCo.
+Only `main` differs from a script without DiLoCo. Split the data by `diloco.learner.rank_shard`, or
+let every rank read a `FleetBatchSampler`.
+
+`begin` refuses fp16, FP8 and FP4 parameters, Megatron's FSDP, Mamba layers, Muon, and the
+offloaded, precision-aware and layer-wise optimizers. Transformer Engine and Apex are untested.
 """
 
 from __future__ import annotations

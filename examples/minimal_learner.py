@@ -6,6 +6,7 @@
 It seeds or joins a run, pushes, applies updates, and outlives a restart of its synchronizer. To
 stay short, it knows one address without TLS, fp32 tensors in a balanced layout, and codecs int4 and
 fp32. It draws its own data. Unlike a real learner, it waits for the network between two steps.
+`diloco run` cannot supervise it, because that follows the journal that a `Learner` writes.
 """
 
 from __future__ import annotations

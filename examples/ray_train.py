@@ -5,6 +5,10 @@
 
 It needs the extra `ray`, and uses the cluster that `ray.init` finds, or else starts one. On a
 cluster, set DILOCO_ADDRESS and DILOCO_LEARNER_ID for this driver, as kuberay/site.yaml does.
+
+Keep the `name` of the `RunConfig` across restarts, because the checkpoints lie under it. Stop the
+driver with SIGTERM, because Ctrl-C aborts it without saving. Leave CPUs free for Ray Data. Each of
+the `files` of a `ShardedDataset` starts its own pipeline, so group small files into lists.
 """
 
 import argparse

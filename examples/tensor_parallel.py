@@ -5,6 +5,10 @@
 
 Each rank has some of the hidden units of one MLP. The export has the whole MLP, for any number of
 ranks that divides them. See docs/islands.md.
+
+A loop that calls `island.step` gives the same `placement` to `OptimizerState`. Buffers have no
+placement, and come from the lowest rank that has them. With local experts, name each by its number
+in the whole model, and pass `data_parallel=(rank, world_size)`.
 """
 
 from pydoc_data.topics import topics

@@ -1,4 +1,4 @@
-"""A small language model that trains alone or in a fleet. docs/getting-started.md deploys it.
+"""A small language model that trains alone or in a fleet. docs/getting-started.md runs it.
 
     python examples/train.py
     diloco run --learners 2 -- python examples/train.py

@@ -97,6 +97,9 @@ class Evaluator:
     a slow loop skips to the newest. It waits through a failover or a restart, and always yields the
     final model. After SIGTERM it yields the newest copy, unless it just has, and ends.
 
+    Each copy clears the caches of ``torch.autocast`` and ``parametrize.cached``. Refresh anything
+    else that was computed from the old weights, such as a quantized model or a KV cache.
+
     If ``torch.distributed`` is initialized, every rank must enter it and iterate. Rank 0 connects
     to the run and hands each tensor to the others. Every rank needs all parameters, whole or as
     DTensors, as under DDP, FSDP2 and tensor parallelism.

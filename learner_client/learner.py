@@ -90,10 +90,12 @@ class Learner(Participant):
         frozen_weights: how to treat parameters without ``requires_grad``. ``shared`` merges them
             like the others, so they may be unfrozen later. ``fixed`` never sends them and rejects a
             learner whose values differ. ``local`` lets them differ. ``auto`` compares them, and
-            shares them unless they are numerous. It is the default.
+            shares them unless they are numerous. It is the default. Quantized and fp64 weights are
+            never sent.
         merged_buffers: names or patterns, such as ``*.codebook``, of the persistent buffers that
             are learned without gradients. They are averaged over the learners once per full sync,
-            like the running statistics of norm layers.
+            like the running statistics of norm layers. Integer buffers are never averaged. Those
+            that are sharded, sparse or beyond a total of 256 MiB stay local.
         weight_copies: a mapping or function from a parameter to its copies, master weights first.
             Needed if the optimizer or loop keeps copies under a name that the library does not
             know. Map a parameter to itself to declare that it has no copies.

@@ -66,7 +66,8 @@ class S3Upload:
 
     A part is sent once a write has filled it to `PART_BYTES`, or to the ``default_block_size`` in
     fsspec's configuration. It carries a digest, which the server checks. The requests run in
-    fsspec's event loop.
+    fsspec's event loop. On Cloudflare R2, an object above 125 GiB needs a ``default_block_size`` of
+    more than 1/8,000 of its size.
     """
 
     def __init__(self, url: Url) -> None:

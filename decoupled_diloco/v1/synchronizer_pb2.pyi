@@ -75,7 +75,9 @@ class _PushOutcomeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_PushOutco
     PUSH_OUTCOME_UNSPECIFIED: _PushOutcome.ValueType  # 0
     """Not set."""
     PUSH_OUTCOME_ACCEPTED: _PushOutcome.ValueType  # 1
-    """Accumulated; it will be merged."""
+    """Accumulated; it will be merged. With the reason DUPLICATE, the round has an earlier push of this
+    key. With shards, this answer comes only once the whole round is logged.
+    """
     PUSH_OUTCOME_DROPPED: _PushOutcome.ValueType  # 2
     """Left out of this round; nothing wrong with the learner."""
     PUSH_OUTCOME_REFUSED: _PushOutcome.ValueType  # 3
@@ -89,7 +91,9 @@ class PushOutcome(_PushOutcome, metaclass=_PushOutcomeEnumTypeWrapper):
 PUSH_OUTCOME_UNSPECIFIED: PushOutcome.ValueType  # 0
 """Not set."""
 PUSH_OUTCOME_ACCEPTED: PushOutcome.ValueType  # 1
-"""Accumulated; it will be merged."""
+"""Accumulated; it will be merged. With the reason DUPLICATE, the round has an earlier push of this
+key. With shards, this answer comes only once the whole round is logged.
+"""
 PUSH_OUTCOME_DROPPED: PushOutcome.ValueType  # 2
 """Left out of this round; nothing wrong with the learner."""
 PUSH_OUTCOME_REFUSED: PushOutcome.ValueType  # 3
@@ -210,7 +214,7 @@ Global___RelayResponse: _TypeAlias = RelayResponse  # noqa: Y015
 
 @_typing.final
 class JoinRequest(_message.Message):
-    """Asks to take part."""
+    """Asks to take part. The first join fixes the run's tensors and its strategy."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -656,7 +660,10 @@ class LeaseWish(_message.Message):
     of the unnamed source.
     """
     script_seed: _builtins.str
-    """For data that the script has not named, its own seed, even if the learner follows the run's."""
+    """For data that the script has not named, its own seed, even if the learner follows the run's.
+    After a restore, the leader may list a source without its seed. Send your own in `source`, and
+    shuffle only by the one in the answer.
+    """
     first: _builtins.int
     """The first position that the learner can take, counted through all epochs."""
     stop: _builtins.int
@@ -719,7 +726,9 @@ class JoinResponse(_message.Message):
     settings.num_learners; with leased data it may be any.
     """
     local_step: _builtins.int
-    """Highest local step reported by this learner id; its data resumes from there."""
+    """Highest local step reported by this learner id; its data resumes from there. Count steps on from
+    it, or from your own count if that is higher, as it can be at a repeated join.
+    """
     protocol_version: _builtins.int
     """Protocol version used from now on: the newest that both support."""
     wants_trace: _builtins.bool
@@ -992,7 +1001,7 @@ class InnerStep(_message.Message):
     """
     @_builtins.property
     def clock(self) -> _types_pb2.Clock:
-        """The learner's clock; own_step is the local step."""
+        """The learner's clock; own_step is the local step, and known_global_steps has the applied versions."""
 
     @_builtins.property
     def trace(self) -> _trace_pb2.Trace:
@@ -1190,7 +1199,9 @@ Global___Heartbeat: _TypeAlias = Heartbeat  # noqa: Y015
 
 @_typing.final
 class PullDeclined(_message.Message):
-    """A pull that is not met; the learner counts with weight 0 in that round."""
+    """A pull that is not met; the learner counts with weight 0 in that round. Send it with NOT_READY if
+    you have no step to push, or if an earlier round may have your push and its update has not arrived.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1685,7 +1696,15 @@ Global___PushRequest: _TypeAlias = PushRequest  # noqa: Y015
 @_typing.final
 class PushHeader(_message.Message):
     """Names an outer gradient. (learner_id, incarnation, global_step, fragment) is the key: a repeated
-    push of one key gets the first answer.
+    push of one key gets the first answer, unless the round has pulled that learner again.
+
+    It repeats the pull's term, global step and fragment. The codec is the run's codec_up, or under
+    auto the pull's. Chunks follow in order. A learner may ignore the setting error_feedback.
+
+    num_steps and num_tokens give the push its weight. Count them per fragment, from the local_step of
+    your last accepted push or from the last update that overwrote the fragment, whichever is later.
+    Both must be positive, and the leader cuts them to what your reports make plausible. A push whose
+    base lacks the sender's last contribution gets ALREADY_MERGED.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -2430,7 +2449,14 @@ Global___StripeOffer: _TypeAlias = StripeOffer  # noqa: Y015
 
 @_typing.final
 class UpdateHeader(_message.Message):
-    """Starts an update of one fragment."""
+    """Starts an update of one fragment.
+
+    Unless `recipe` in RunSettings.others_json is classic, a learner may keep its unpushed steps, by
+    writing (now - reference) + published into its model. The reference is the weights of its newest
+    push since the last update, whose answer and round it must wait for. If there was none, or all were
+    dropped, it is the copy that was applied last, and the next push states num_missed. After
+    NORM_BOUND, NON_FINITE, a restore, or a Schedule with `overwrites`, give up the unpushed work.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2896,7 +2922,7 @@ class LeaseDataRequest(_message.Message):
     @_builtins.property
     def returned(self) -> _containers.RepeatedCompositeFieldContainer[Global___SourceLeases]:
         """Untrained ends of leases that the learner gives back, in a run with named sources. Such a request
-        has no wishes, and gets no lease.
+        has no wishes, and gets no lease. There, one with neither of them nor a place is MALFORMED.
         """
 
     @_builtins.property
@@ -2926,7 +2952,10 @@ Global___LeaseDataRequest: _TypeAlias = LeaseDataRequest  # noqa: Y015
 
 @_typing.final
 class ScriptPlace(_message.Message):
-    """How far a script is. After each of its passes over the data, and at its end, it meets the others."""
+    """How far a script is. After each of its passes over the data, and at its end, it meets the others.
+    A learner that rests repeats its request until it gets a lease or has_met. The leader pulls the
+    fragments that it owes without a new step.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -187,14 +187,19 @@ class SynchronizerServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Recover(self, request_iterator, context):
-        """Inner state of a healthy peer for a recovering learner, relayed as a bounded stream.
+        """Inner state of a healthy peer for a recovering learner, relayed as a bounded stream. The leader
+        sends Donate to a peer, which answers with a Recover of its own, or declines with a hello that
+        has no encoding. The payload is a safetensors file, which the leader passes on unread. It tries
+        up to three donors, and then fails with NO_DONOR.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def LeaseData(self, request, context):
-        """Leases a range of the training data.
+        """Leases a range of the training data. Train a source's leases in order, and report the place in
+        each InnerStep. A learner that gets no lease must first train on those that it holds. While a
+        new leader waits for the learners to claim their leases in Join, the call fails with STARTING.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -62,9 +62,16 @@ class SynchronizerServiceStub:
     GetSeedProgress: _grpc.UnaryUnaryMultiCallable[_synchronizer_pb2.GetSeedProgressRequest, _synchronizer_pb2.GetSeedProgressResponse]
     """How far the upload of the first model is."""
     Recover: _grpc.StreamStreamMultiCallable[_synchronizer_pb2.RecoverRequest, _synchronizer_pb2.RecoverResponse]
-    """Inner state of a healthy peer for a recovering learner, relayed as a bounded stream."""
+    """Inner state of a healthy peer for a recovering learner, relayed as a bounded stream. The leader
+    sends Donate to a peer, which answers with a Recover of its own, or declines with a hello that
+    has no encoding. The payload is a safetensors file, which the leader passes on unread. It tries
+    up to three donors, and then fails with NO_DONOR.
+    """
     LeaseData: _grpc.UnaryUnaryMultiCallable[_synchronizer_pb2.LeaseDataRequest, _synchronizer_pb2.LeaseDataResponse]
-    """Leases a range of the training data."""
+    """Leases a range of the training data. Train a source's leases in order, and report the place in
+    each InnerStep. A learner that gets no lease must first train on those that it holds. While a
+    new leader waits for the learners to claim their leases in Join, the call fails with STARTING.
+    """
     Leave: _grpc.UnaryUnaryMultiCallable[_synchronizer_pb2.LeaveRequest, _synchronizer_pb2.LeaveResponse]
     """Leaves the run, so that rounds stop waiting for the learner."""
     OfferBuffers: _grpc.StreamUnaryMultiCallable[_buffers_pb2.OfferBuffersRequest, _buffers_pb2.OfferBuffersResponse]
@@ -107,9 +114,16 @@ class SynchronizerServiceAsyncStub(SynchronizerServiceStub):
     GetSeedProgress: _aio.UnaryUnaryMultiCallable[_synchronizer_pb2.GetSeedProgressRequest, _synchronizer_pb2.GetSeedProgressResponse]  # type: ignore[assignment]
     """How far the upload of the first model is."""
     Recover: _aio.StreamStreamMultiCallable[_synchronizer_pb2.RecoverRequest, _synchronizer_pb2.RecoverResponse]  # type: ignore[assignment]
-    """Inner state of a healthy peer for a recovering learner, relayed as a bounded stream."""
+    """Inner state of a healthy peer for a recovering learner, relayed as a bounded stream. The leader
+    sends Donate to a peer, which answers with a Recover of its own, or declines with a hello that
+    has no encoding. The payload is a safetensors file, which the leader passes on unread. It tries
+    up to three donors, and then fails with NO_DONOR.
+    """
     LeaseData: _aio.UnaryUnaryMultiCallable[_synchronizer_pb2.LeaseDataRequest, _synchronizer_pb2.LeaseDataResponse]  # type: ignore[assignment]
-    """Leases a range of the training data."""
+    """Leases a range of the training data. Train a source's leases in order, and report the place in
+    each InnerStep. A learner that gets no lease must first train on those that it holds. While a
+    new leader waits for the learners to claim their leases in Join, the call fails with STARTING.
+    """
     Leave: _aio.UnaryUnaryMultiCallable[_synchronizer_pb2.LeaveRequest, _synchronizer_pb2.LeaveResponse]  # type: ignore[assignment]
     """Leaves the run, so that rounds stop waiting for the learner."""
     OfferBuffers: _aio.StreamUnaryMultiCallable[_buffers_pb2.OfferBuffersRequest, _buffers_pb2.OfferBuffersResponse]  # type: ignore[assignment]
@@ -209,7 +223,11 @@ class SynchronizerServiceServicer(metaclass=_abc_1.ABCMeta):
         request_iterator: _MaybeAsyncIterator[_synchronizer_pb2.RecoverRequest],
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_synchronizer_pb2.RecoverResponse], _abc.AsyncIterator[_synchronizer_pb2.RecoverResponse]]:
-        """Inner state of a healthy peer for a recovering learner, relayed as a bounded stream."""
+        """Inner state of a healthy peer for a recovering learner, relayed as a bounded stream. The leader
+        sends Donate to a peer, which answers with a Recover of its own, or declines with a hello that
+        has no encoding. The payload is a safetensors file, which the leader passes on unread. It tries
+        up to three donors, and then fails with NO_DONOR.
+        """
 
     @_abc_1.abstractmethod
     def LeaseData(
@@ -217,7 +235,10 @@ class SynchronizerServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _synchronizer_pb2.LeaseDataRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_synchronizer_pb2.LeaseDataResponse, _abc.Awaitable[_synchronizer_pb2.LeaseDataResponse]]:
-        """Leases a range of the training data."""
+        """Leases a range of the training data. Train a source's leases in order, and report the place in
+        each InnerStep. A learner that gets no lease must first train on those that it holds. While a
+        new leader waits for the learners to claim their leases in Join, the call fails with STARTING.
+        """
 
     @_abc_1.abstractmethod
     def Leave(

@@ -58,7 +58,8 @@ class Version(_message.Message):
     """Global step that made it; 0 is the seed."""
     digest: _builtins.bytes
     """Of the published copy as little-endian fp32, 32 bytes. Either its SHA-256, or the XXH3-128 of
-    the XXH3-128s of its slabs of 1 MiB, followed by the 16 characters "xxh3-128/slabs/1".
+    the XXH3-128s of its slabs of 1 MiB, followed by the 16 characters "xxh3-128/slabs/1". The last
+    slab may be shorter. XXH3-128 always has the seed 0, and its canonical big-endian form.
     """
     def __init__(
         self,
@@ -273,7 +274,25 @@ Global___TensorSpec: _TypeAlias = TensorSpec  # noqa: Y015
 
 @_typing.final
 class Encoding(_message.Message):
-    """The encoding of an fp32 vector. The receiver verifies every field."""
+    """The encoding of an fp32 vector. The receiver verifies every field.
+
+    Numbers are little-endian. fp32 and bf16 are plain arrays. The other codecs pad the vector with
+    zeros to blocks of B elements, where B is 128 or the number in a name such as int4/32. Their
+    payload has one bf16 scale per block, and then all codes. An element is its level times its scale,
+    which is exact in fp32. The sender may choose any finite scales, such as a block's largest
+    magnitude over the highest level.
+
+    - int8: a block has B signed bytes. The level is the code, from -127 to 127.
+    - int4: byte i has element i in its low half, and element i + B / 2 in its high half. The level is
+      k = code - 8, from -7 to 7.
+    - e3m0: as int4, but the level is sign(k) * 2^(abs(k) - 1).
+    - int2: as int4+zstd, with coarser scales.
+
+    With +zstd, a flag byte precedes the codes. It is 0 if they are stored, and 1 for a single, shorter
+    zstd frame that states its content size. The sender may always store them. fp32+zstd and bf16+zstd
+    begin with the flag. The lowest bytes of all elements follow, then the next ones, and the flag
+    applies only to the highest.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -285,7 +304,7 @@ class Encoding(_message.Message):
     codec: _builtins.str
     """Name of the codec, such as bf16 or bf16+zstd."""
     num_elements: _builtins.int
-    """Elements of the vector."""
+    """Elements of the vector, without the padding."""
     payload_bytes: _builtins.int
     """Bytes of the whole payload, over all chunks."""
     digest: _builtins.bytes
@@ -386,7 +405,26 @@ class RunSettings(_message.Message):
     num_learners: _builtins.int
     """Planned learners, M; also the number of data shards."""
     strategy: _builtins.str
-    """How tensors are spread over fragments: layer, tensor, balanced or sub-tensor."""
+    """How tensors are spread over fragments: layer, tensor, balanced or sub-tensor.
+
+    num_fragments is an upper bound, because no fragment is empty. A fragment is its pieces in
+    canonical order, each flattened row by row, in fp32. That order compares names by their
+    dot-separated components: words by code point, and after them integers of up to 18 digits by
+    value. Equal integers compare by their text, so h.01 precedes h.1.
+
+    - balanced: The embeddings, if any, form fragment 0. Take the other tensors by falling size in
+      bytes, with ties by plain name. Put each into the first of the remaining fragments that has the
+      fewest bytes.
+    - sub-tensor: The embeddings and the body, if any, get one fragment each, in that order. Each
+      further one goes to the role with more elements per fragment, or on a tie to the embeddings. A
+      role gets at most as many fragments as it has rows. Lay a role's tensors end to end, and cut at
+      the rows nearest to even shares, rounding halves up and leaving every fragment a row. A vector's
+      rows are its elements, and a two-dimensional embedding is cut by columns.
+    - layer, tensor: A layer is the tensors whose names agree up to and including their first integer.
+      Fragment 0 has the embeddings, or in a model without any, the tensors outside all layers. Deal
+      out the layers, or their tensors, to the further fragments in turn. Add the remaining tensors to
+      those as under balanced, or to a single one if the model has no layer.
+    """
     codec_up: _builtins.str
     """Codec of outer gradients."""
     codec_down: _builtins.str

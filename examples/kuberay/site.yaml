@@ -2,7 +2,8 @@
 #
 # The image needs that script, this package with the extra `ray`, `ray[default]`, and wget for
 # KubeRay's probes. `diloco certs secrets --learners a` prints the Secret. The claim `shared` must be
-# ReadWriteMany, and holds the text and the checkpoints.
+# ReadWriteMany, and holds the text and the checkpoints. KubeRay repeats a failed job up to its
+# backoffLimit, even after an error that no restart can cure.
 apiVersion: ray.io/v1
 kind: RayJob
 metadata: {name: a-0}

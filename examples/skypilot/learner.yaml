@@ -1,4 +1,5 @@
 # One learner as a managed job; see docs/launching.md#skypilot.
+# It needs the extra `s3`, and access to the bucket.
 # Keep certs/ outside the working directory, which is uploaded.
 workdir: ./code
 resources:

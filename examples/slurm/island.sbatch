@@ -6,6 +6,22 @@
 # The arguments go to torchrun. Options of sbatch override those below, and DILOCO_* variables reach
 # your script. Submit from a folder that all nodes share. See docs/launching.md.
 #
+# The job gives torchrun its nodes and rendezvous, so do not add --standalone, --nnodes or
+# --max-restarts. An island's nodes meet on a port from 20000 to 29999. Without GPUs, pass
+# --gpus-per-node 0 and set PET_NPROC_PER_NODE. With your own certs/, set DILOCO_ADDRESS instead of
+# the code.
+#
+# The job requeues itself after a crash, and five minutes before its time limit. It gives up after
+# MAX_FAILURES failures or MAX_RESTARTS restarts, and at once after an error that no restart can cure.
+# After scancel, scontrol requeue or a preemption, the last checkpoint gets only the cluster's KillWait,
+# usually 30 s. `scancel --signal TERM JOB` requeues an island with the whole stop timeout.
+#
+# A failed node makes Slurm requeue the job. To train on without it, set DILOCO_MIN_NODES and submit
+# with --no-kill. Slurm gives the job no replacement, so the island grows only at its next requeue.
+#
+# Slurm's preemption, its control groups and a network file system are untested. The loss of a node has
+# run only with a stand-in for the launcher.
+#
 #SBATCH --job-name=a
 #SBATCH --array=0
 #SBATCH --nodes=2

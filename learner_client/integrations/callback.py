@@ -112,7 +112,8 @@ class LearnerCallback:
                     break
 
     A trainer with several ranks joins as an ``Island``, and all ranks make the same calls. The end
-    of the ``with`` block leaves the run, also on an exception.
+    of the ``with`` block leaves the run, also on an exception. A trainer's own W&B logger continues
+    after a restart if each learner has its own ``WANDB_RUN_ID``, and ``WANDB_RESUME=allow``.
 
     Args:
         learner_id: stable id of this learner. Defaults to ``DILOCO_LEARNER_ID``.

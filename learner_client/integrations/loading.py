@@ -161,7 +161,8 @@ class FleetBatchSampler(Sampler[list[int]]):
     Args:
         learner: a learner, island or trainer callback. It must have joined before the first batch.
         length: number of samples in the whole data set. Or up to 1,024 sources, as a mapping from
-            each name to a data set, its length or a `Source`.
+            each name to a data set, its length or a `Source`. Name data of over ten million
+            samples, or a restart may spend many seconds computing its order.
         batch_size: samples per batch on this rank.
         batches_per_step: batches per inner step. It counts for steps that cannot be observed, as
             when another thread reads the sampler. Leases ignore it.

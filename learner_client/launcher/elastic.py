@@ -8,7 +8,9 @@ and each launcher that is not at fault starts torchrun again.
 The first node hosts the rendezvous and has rank 0, so the others wait for it.
 
 Every arrival and every failure restarts the whole island. A further node that fails soon after it
-began therefore stays away at its next start, for a time that doubles with each failure.
+began therefore stays away at its next start, for a time that doubles with each failure. After a
+repair, delete its file ``.LEARNER_ID.NODE_RANK.pause``, which lies with checkpoints on a disk, or
+else in the run directory.
 """
 
 from __future__ import annotations

@@ -1,7 +1,9 @@
 """HeLoCo's correction of an outer gradient against the outer momentum (arXiv 2606.00271).
 
 An outer gradient computed on old parameters may point against the run's current direction.
-Staleness is judged by that direction, not by age. See docs/outer-optimizers.md.
+Staleness is judged by that direction, not by age. This follows a summary of the paper, and the
+description in github.com/agentenv/yeto. It steps once per round instead of once per push, so the
+paper's results do not carry over.
 """
 
 from __future__ import annotations
