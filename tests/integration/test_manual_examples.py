@@ -87,11 +87,22 @@ def test_the_pages_on_faults_begin_with_the_experiment_of_the_readme():
         assert opening(name).strip() in README
 
 
-def test_the_tutorials_script_saves_the_same_model_on_both_learners(clone):
-    run_shell(opening("getting-started"), clone)
-    assert_complete(clone / "tour")
-    first, second = (x.read_bytes() for x in clone.glob("tour/learner-*.safetensors"))
+@pytest.mark.timeout(600)
+def test_the_tutorial_trains_on_one_machine_and_compares_the_runs(clone):
+    """test_joined_sites.py runs the section on three machines."""
+    tutorial, tour = page("getting-started"), clone / "tour"
+    train, compare, *_ = blocks(tutorial, "sh")
+    printed = run_shell(train, clone)
+    for line in blocks(tutorial, "text")[0].splitlines():
+        assert re.search(re.sub(r"\d+", r"\\d+", re.escape(line)), printed), printed
+    first, second = (x.read_bytes() for x in tour.glob("learner-*.safetensors"))
     assert first == second
+
+    printed = run_shell(compare, tour)
+    for name in ("first", "every-6", "every-48"):
+        assert_complete(tour, name)
+    assert re.search(r"sync_interval\D+12\D+6\D+48", printed), printed
+    assert (tour / "compare.png").is_file()
 
 
 def test_a_run_is_resumed_branched_and_exported(clone):

@@ -64,7 +64,6 @@ def test_the_readme_script_passes_leader_kill(tmp_path):
     [
         ("training-loop", "tokens_per_step"),
         ("training-loop", "learner.step("),
-        ("training-loop", 'mode="local"'),
         ("automatic", "automatic="),
     ],
 )
@@ -78,19 +77,6 @@ def test_the_loops_of_the_manual_count_every_step(name, marker, monkeypatch):
         names["train_step"] = lambda _: descend(model, optimizer)
         exec(next(block for block in blocks(page(name)) if marker in block), names)
     assert names["learner"].local_step == 3
-
-
-def test_the_snapshot_example_constructs_a_learner(monkeypatch):
-    monkeypatch.setenv("DILOCO_ADDRESS", "127.0.0.1:50051")
-    monkeypatch.setenv("DILOCO_LEARNER_ID", "a")
-    [block] = [x for x in blocks((ROOT / "docs/checkpoints.md").read_text()) if "snapshots=" in x]
-    model = make_model()
-    optimizer = torch.optim.AdamW(model.parameters())
-    descend(model, optimizer)
-    names = {"model": model, "optimizer": optimizer, "num_batches": 7}
-    exec(block, names)
-    assert isinstance(names["learner"], Learner)
-    assert names["learner"]._session.states.snapshots.records_parts
 
 
 def test_the_script_of_the_tutorial_trains_to_the_end_of_its_schedule(tmp_path, monkeypatch):

@@ -43,7 +43,7 @@ def test_the_manual_can_be_read_in_an_afternoon():
     """Counts as `wc -w` does, with code and tables, and with the prose around generated tables."""
     paths = [ROOT / "README.md", *(ROOT / "docs").rglob("*.md")]
     words = {path: len(written_text(path).split()) for path in paths}
-    assert sum(words.values()) <= 38_000
+    assert sum(words.values()) <= 26_000
     assert words[ROOT / "README.md"] <= 1_000
     assert words.pop(ROOT / "docs/api.md") < 50, "it only names the modules that MkDocs renders"
 
@@ -59,7 +59,14 @@ def test_the_readme_deploys_with_the_commands_of_the_tutorial():
     # The tutorial names the file in a variable.
     shown = re.sub(r" +#.*| --env-file compose\.env", "", shown)
     for command in re.split(r"\n| && ", shown.strip()):
-        assert command in page("getting-started")
+        assert command in page("containers")
+
+
+def test_the_tutorial_shows_the_lines_of_its_script():
+    [port] = blocks(page("getting-started"), "diff")
+    script = (ROOT / "examples/train.py").read_text("utf-8")
+    for line in port.splitlines():
+        assert (line[1:].strip() in script) != line.startswith("-"), line
 
 
 def test_the_example_scenario_is_valid():

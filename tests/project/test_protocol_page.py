@@ -1,4 +1,4 @@
-"""docs/protocol.md names all that the schemas offer, and describes the bytes that the code uses."""
+"""docs/protocol.md names all that the schemas offer, and the bytes are as both describe them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The commands of docs/getting-started.md run as written, in one shell and a fresh clone.
+"""The commands of docs/containers.md run as written, in one shell and a fresh clone.
 
 Docker and both clusters are real. Only kind is replaced, because its nodes come from a registry.
 """
@@ -22,8 +22,7 @@ from tests.support.programs import report_missing
 
 require_sandbox()
 
-# test_joined_sites.py runs that section.
-PAGE = re.sub(r"(?s)## Three machines.*?(?=\n## )", "", page("getting-started"))
+PAGE = page("containers")
 STEPS = re.findall(r"(?s)```sh\n(.*?)```(?:\n\n```text\n(.*?)```)?", PAGE)
 """Each block of commands, and the output that the page shows below it."""
 
