@@ -12,7 +12,7 @@ import safetensors.numpy
 from tests.deploy.k8s.cluster import SYNCHRONIZERS, wait_for
 from tests.support.clusters.fleet import DILOCO, NAMESPACE, Fleet
 from tests.support.clusters.host import require_sandbox, run
-from tests.support.clusters.proxy import http_proxy
+from tests.support.clusters.proxy import http_proxy, socks_proxy
 from tests.support.deploy.readme_image import SHAPES
 
 require_sandbox()
@@ -92,10 +92,19 @@ def test_the_least_role_suffices_behind_a_proxy_and_a_credential_plugin(
     plugin = {"apiVersion": version, "command": sys.executable, "args": arguments}
     fleet.cluster.plane.write_kubeconfig(tmp_path / "mine", {"exec": plugin})
 
+    def role_through(proxy_url: str) -> str:
+        with monkeypatch.context() as patch:
+            patch.setenv("KUBECONFIG", str(tmp_path / "mine"))
+            run("kubectl", "config", "set-cluster", "one", f"--proxy-url={proxy_url}")
+            return json.loads(fleet.diloco("status", "--json"))["status"]["role"]
+
     requests: list[str] = []
-    with http_proxy(requests) as proxy, monkeypatch.context() as patch:
-        patch.setenv("KUBECONFIG", str(tmp_path / "mine"))
-        run("kubectl", "config", "set-cluster", "one", f"--proxy-url=http://me:secret@{proxy}")
-        assert json.loads(fleet.diloco("status", "--json"))["status"]["role"] == "leading"
+    with http_proxy(requests) as proxy:
+        assert role_through(f"http://me:secret@{proxy}") == "leading"
     assert requests
     assert all(base64.b64encode(b"me:secret").decode() in x for x in requests)
+
+    targets: list[str] = []
+    with socks_proxy(targets) as proxy:
+        assert role_through(f"socks5://{proxy}") == "leading"
+    assert targets

@@ -205,7 +205,6 @@ ROUTED = {
     "command": ["python", "-c", WIDE_MODEL],
     "run": {
         "recipe": "classic",  # Flattening would add traffic between the shards.
-        "snapshot_every": 0,  # Without a location, the leader would fetch the shards' state.
         "num_fragments": 3,
         "sync_interval": 3,
         "quorum": 2,
@@ -232,7 +231,8 @@ def wait_for_rounds(count: int, hub: Fleet, datacenter: Fleet) -> None:
 def share_through(leader: str, home: Fleet, other: Fleet) -> float:
     """Returns the bytes that the leader's pod receives in 12 rounds, per byte of payload.
 
-    The kernel counts them, so they include every report, command and acknowledgement.
+    The kernel counts them, so they include every report, command and acknowledgement. The rounds
+    lie between two snapshots, because those gather the shards' state in the leader's store.
     """
 
     def count() -> tuple[int, int]:
@@ -241,9 +241,16 @@ def share_through(leader: str, home: Fleet, other: Fleet) -> float:
         shards = [x["info"] for x in home.status(leader)["shards"]]
         return received, sum(int(x["bytes_up"]) + int(x["bytes_down"]) for x in shards)
 
-    before = count()
-    wait_for_rounds(12, home, other)
-    received, payload = (y - x for x, y in zip(before, count(), strict=True))
+    def measure() -> tuple[int, int] | None:
+        snapshots = home.status(leader)["snapshot"]
+        if snapshots["pending"] or not snapshots["complete"]:
+            return None
+        before = count()
+        wait_for_rounds(12, home, other)
+        received, payload = (y - x for x, y in zip(before, count(), strict=True))
+        return (received, payload) if home.status(leader)["snapshot"] == snapshots else None
+
+    received, payload = wait_for(measure, "12 rounds between two snapshots")
     assert payload > 12 * 2**21
     return received / payload
 

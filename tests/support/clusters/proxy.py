@@ -1,4 +1,4 @@
-"""An HTTP proxy in the tests' own network namespace, which knows no name of a cluster."""
+"""Proxies in the tests' own network namespace, which know no name of a cluster."""
 
 from __future__ import annotations
 
@@ -6,14 +6,14 @@ import contextlib
 import select
 import socket
 import socketserver
+import struct
 import threading
 from collections.abc import Iterator
 
 from tests.support.clusters.host import GATEWAY
 
 
-@contextlib.contextmanager
-def http_proxy(requests: list[str]) -> Iterator[str]:
+def http_proxy(requests: list[str]) -> contextlib.AbstractContextManager[str]:
     """Tunnels every CONNECT, and adds its head to ``requests``. Yields the proxy's address."""
 
     class Tunnel(socketserver.StreamRequestHandler):
@@ -23,13 +23,38 @@ def http_proxy(requests: list[str]) -> Iterator[str]:
                 head += line
             requests.append(head)
             host, _, port = head.split()[1].partition(":")
-            with contextlib.suppress(OSError), socket.create_connection((host, int(port))) as far:
-                self.wfile.write(b"HTTP/1.1 200 OK\r\n\r\n")
-                other = {far: self.connection, self.connection: far}
-                while data := (source := select.select([*other], [], [])[0][0]).recv(1 << 16):
-                    other[source].sendall(data)
+            _tunnel(self.connection, (host, int(port)), b"HTTP/1.1 200 OK\r\n\r\n")
 
-    with socketserver.ThreadingTCPServer((GATEWAY, 0), Tunnel) as server:
+    return _serving(Tunnel)
+
+
+def socks_proxy(targets: list[str]) -> contextlib.AbstractContextManager[str]:
+    """Like `http_proxy`, but speaks SOCKS5 for IPv4 addresses, as ``ssh -D`` does (RFC 1928)."""
+
+    class Tunnel(socketserver.StreamRequestHandler):
+        def handle(self) -> None:
+            _, num_methods = self.rfile.read(2)
+            self.rfile.read(num_methods)
+            self.wfile.write(b"\x05\x00")  # It asks for no password.
+            address, port = struct.unpack("!4x4sH", self.rfile.read(10))
+            host = socket.inet_ntoa(address)
+            targets.append(host)
+            _tunnel(self.connection, (host, port), b"\x05\x00\x00\x01" + bytes(6))
+
+    return _serving(Tunnel)
+
+
+def _tunnel(near: socket.socket, target: tuple[str, int], acceptance: bytes) -> None:
+    with contextlib.suppress(OSError), socket.create_connection(target) as far:
+        near.sendall(acceptance)
+        other = {far: near, near: far}
+        while data := (source := select.select([*other], [], [])[0][0]).recv(1 << 16):
+            other[source].sendall(data)
+
+
+@contextlib.contextmanager
+def _serving(handler: type[socketserver.BaseRequestHandler]) -> Iterator[str]:
+    with socketserver.ThreadingTCPServer((GATEWAY, 0), handler) as server:
         server.daemon_threads = True
         threading.Thread(target=server.serve_forever, daemon=True).start()
         try:
