@@ -22,12 +22,15 @@ WORKDIR /build
 COPY pyproject.toml requirements.lock ./
 COPY scripts/image_requirements.py scripts/
 # pip compiles the bytecode now: on a read-only root, every start would do it again.
+# The tests of Numba and SciPy take 50 MB.
 RUN --mount=type=cache,target=/root/.cache/pip \
     set -eu; \
     python -m venv --without-pip /opt/diloco; \
     python scripts/image_requirements.py synchronizer > requirements.txt; \
     pip --python /opt/diloco/bin/python install --quiet --constraint requirements.lock \
-        --requirement requirements.txt
+        --requirement requirements.txt; \
+    find /opt/diloco/lib/*/site-packages/numba /opt/diloco/lib/*/site-packages/scipy \
+        -name tests -prune -exec rm -r {} +
 
 # The packages that only the learner's image has, under /added. The parts of torch that serve only
 # extension builds and its own tests are left out. Its headers stay if there will be a compiler.
@@ -98,8 +101,10 @@ RUN apt-get update \
  && rm -rf /var/lib/apt/lists/*
 
 FROM runtime AS synchronizer
+# Without the compiled kernels, every start on a read-only root would compile them again.
 RUN --mount=type=bind,from=wheel,source=/dist,target=/dist \
-    pip --python /opt/diloco/bin/python install --quiet --no-deps --no-index --no-cache-dir /dist/*.whl
+    pip --python /opt/diloco/bin/python install --quiet --no-deps --no-index --no-cache-dir /dist/*.whl \
+ && python -c 'from decoupled_diloco.kernels.machine_code import fill_cache; fill_cache()'
 USER 10001:10001
 ARG VERSION
 ARG REVISION
@@ -134,7 +139,8 @@ ENV LD_LIBRARY_PATH=/usr/local/nvidia/lib64 \
     PATH=${PATH}:/usr/local/nvidia/bin \
     NVIDIA_DRIVER_CAPABILITIES=compute,utility
 RUN --mount=type=bind,from=wheel,source=/dist,target=/dist \
-    pip --python /opt/diloco/bin/python install --quiet --no-deps --no-index --no-cache-dir /dist/*.whl
+    pip --python /opt/diloco/bin/python install --quiet --no-deps --no-index --no-cache-dir /dist/*.whl \
+ && python -c 'from decoupled_diloco.kernels.machine_code import fill_cache; fill_cache()'
 USER 10001:10001
 ARG VERSION
 ARG REVISION

@@ -1,7 +1,6 @@
 """The arithmetic on whole fragments: codecs, sums, norms and the outer step.
 
 No result depends on the number of threads. Only the results of `linalg` depend on the processor.
-Numba and SciPy are slow to import, so that waits for `load` or the first computation.
 """
 
 from decoupled_diloco.kernels.backend import carry_over, copy, load, use_threads

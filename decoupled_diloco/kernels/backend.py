@@ -2,19 +2,20 @@
 
 from __future__ import annotations
 
-import importlib
 import os
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import cache, partial
-from types import ModuleType
-from typing import Final, TypeVar
+from typing import TYPE_CHECKING, Final, TypeVar
 
 import numpy as np
 
 from decoupled_diloco.kernels.formats import Buffers, Floats, address_of
 from decoupled_diloco.threads import thread_pool
 from decoupled_diloco.values.versions import SLAB, slab_digests
+
+if TYPE_CHECKING:
+    from decoupled_diloco.kernels.machine_code import Loops
 
 A = TypeVar("A")
 T = TypeVar("T")
@@ -30,19 +31,14 @@ _pools: Final[dict[int, ThreadPoolExecutor]] = {}
 
 
 @cache
-def load() -> ModuleType:
-    """Returns the module `loops`. A process calls this before anything can wait for it.
+def load() -> Loops:
+    """Returns the compiled loops. A process calls this before anything can wait for it.
 
-    The first call takes half a second, or a few seconds if Numba's cache lacks the loops.
+    The first call after an installation compiles them, which takes a few seconds.
     """
-    config = importlib.import_module("numba").config
-    # A user may have switched Numba off for other code, but these loops cannot be interpreted.
-    was_disabled = config.DISABLE_JIT
-    config.DISABLE_JIT = False
-    try:
-        return importlib.import_module("decoupled_diloco.kernels.loops")
-    finally:
-        config.DISABLE_JIT = was_disabled
+    from decoupled_diloco.kernels.machine_code import Loops  # noqa: PLC0415 - it loads LLVM
+
+    return Loops()
 
 
 def bind(loop: Callable[..., T], memory: object, *arguments: object) -> Callable[[int, int], T]:
@@ -87,12 +83,12 @@ def outer_step(
     step = bind(
         load().outer_step,
         (old, gradient, new, update),
-        tuple(address_of(x, 4 * size) for x in old),
-        gradient.locate(size),
-        tuple(map(float, optimizer[:3])),
+        *map(float, optimizer[:3]),
         bool(optimizer[3]),
-        tuple(address_of(x, 4 * size, writes=True) for x in new),
-        update.locate(size, writes=True),
+        *(address_of(x, 4 * size) for x in old),
+        *gradient.locate(size),
+        *(address_of(x, 4 * size, writes=True) for x in new),
+        *update.locate(size, writes=True),
     )
     are_finite, digests = run_hashed(new[0], step)
     return digests if all(are_finite) else None

@@ -8,10 +8,13 @@ long as their rows or their columns are contiguous. A matrix *has rows* if these
 from __future__ import annotations
 
 import ctypes
-import importlib
+import importlib.machinery
+import importlib.util
 import math
+import sys
 from collections.abc import Callable
 from functools import cache
+from types import ModuleType
 from typing import Any, Final
 
 import numpy as np
@@ -35,12 +38,18 @@ def load() -> dict[str, Callable[..., None]]:
 
     They are called through ctypes, because SciPy's own wrappers hold the GIL and copy views.
     """
-    find = importlib.import_module("numba.extending").get_cython_function_address
-    routines: dict[str, Callable[..., None]] = {
-        name: ctypes.CFUNCTYPE(None)(find(f"scipy.linalg.cython_{library}", name))
-        for library, names in _ROUTINES.items()
-        for name in names
-    }
+    pointer = ctypes.c_void_p
+    api = ctypes.pythonapi
+    name_of = ctypes.PYFUNCTYPE(pointer, ctypes.py_object)(("PyCapsule_GetName", api))
+    address_in = ctypes.PYFUNCTYPE(pointer, ctypes.py_object, pointer)(
+        ("PyCapsule_GetPointer", api)
+    )
+    routines: dict[str, Callable[..., None]] = {}
+    for library, names in _ROUTINES.items():
+        capsules = vars(_import_alone(f"scipy.linalg.cython_{library}"))["__pyx_capi__"]
+        for name in names:
+            address = address_in(capsules[name], name_of(capsules[name]))
+            routines[name] = ctypes.CFUNCTYPE(None)(address)
     _libraries().limit(limits=1)
     return routines
 
@@ -124,6 +133,21 @@ def invert_factor(matrix: Floats) -> None:
     invert_factor(second)
     multiply(first, coupling.T, transposed=True)
     multiply(second, coupling, -1.0)
+
+
+def _import_alone(name: str) -> ModuleType:
+    """Imports a module without its package, which for ``scipy.linalg`` takes ten times as long."""
+    if name in sys.modules:
+        return sys.modules[name]
+    package = importlib.util.find_spec(name.rpartition(".")[0])
+    spec = package and importlib.machinery.PathFinder.find_spec(
+        name, package.submodule_search_locations
+    )
+    if spec is None or spec.loader is None:
+        return importlib.import_module(name)
+    spec.loader.exec_module(module := importlib.util.module_from_spec(spec))
+    sys.modules.pop(name, None)  # Otherwise a later import would not add it to its package.
+    return module
 
 
 def _libraries() -> Any:  # noqa: ANN401 - threadpoolctl has no types

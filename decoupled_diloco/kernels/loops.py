@@ -2,24 +2,18 @@
 
 Every operation is a single IEEE operation in a fixed order, so the bits are the same on every
 processor. Only the payload of a NaN is unspecified. The loops work on one tile at a time. They
-take addresses, so that each has a single signature, and `backend` checks the sizes for them.
+take addresses, so that `machine_code` can call them without Numba. `backend` checks the sizes.
 """
 
 from __future__ import annotations
 
-import inspect
-import zlib
-from collections.abc import Callable
 from typing import Any, Final
 
 import numpy as np
 from numba import njit
-from numba.core.codegen import get_host_cpu_features
 from numpy import float32, float64, int8, int32, int64, uint8, uint16
-from numpy.typing import NDArray
 
-from decoupled_diloco.kernels import lanes
-from decoupled_diloco.kernels.formats import TILE, Floats, Kind, Located
+from decoupled_diloco.kernels.formats import TILE, Kind, Located
 from decoupled_diloco.kernels.lanes import (
     WIDTH,
     add_in_any_order,
@@ -42,7 +36,6 @@ from decoupled_diloco.kernels.lanes import (
 
 Lanes = Any
 Pointer = Any
-Integers = NDArray[int64]
 
 _SHORT_TILE: Final = 256
 """Short tiles let the processor fetch several vectors from memory at once, while it computes."""
@@ -64,26 +57,19 @@ _INT2_STEP: Final = 1.375
 _LOCATED: Final = "UniTuple(int64, 4)"
 _STATE: Final = "UniTuple(int64, 3)"
 
-_OPTIONS: Final = {"nogil": True, "error_model": "numpy", "no_cfunc_wrapper": True, "_nrt": False}
-_inlined: Final = njit(forceinline=True, no_cpython_wrapper=True, **_OPTIONS)
-_called: Final = njit(no_cpython_wrapper=True, **_OPTIONS)
+_OPTIONS: Final = {
+    "error_model": "numpy",
+    "no_cfunc_wrapper": True,
+    "no_cpython_wrapper": True,
+    "_nrt": False,
+}
+"""With these, the code refers neither to Python nor to Numba's runtime."""
+_inlined: Final = njit(forceinline=True, **_OPTIONS)
+_called: Final = njit(**_OPTIONS)
 
 
-def _compiled(*arguments: str) -> Callable[[Callable[..., Any]], Any]:
-    """Compiles a function at once, or loads it from Numba's cache."""
-    signature = f"({', '.join(arguments)})"
-
-    def compile_now(function: Callable[..., Any]) -> Any:
-        # The cache goes by this name. It would not notice a change in `lanes`, and two kinds of
-        # processor that fill a shared one at the same moment could get each other's code.
-        identity = inspect.getsource(lanes) + get_host_cpu_features()
-        function.__qualname__ += f"_{zlib.crc32(identity.encode()):x}"
-        try:
-            return njit(signature, cache=True, **_OPTIONS)(function)
-        except Exception:  # No folder is writable, the disk is full, or the cache is damaged.
-            return njit(signature, **_OPTIONS)(function)
-
-    return compile_now
+def _compiled(*arguments: str) -> Any:
+    return njit(f"({', '.join(arguments)})", **_OPTIONS)
 
 
 @_inlined
@@ -254,9 +240,11 @@ def _encode(vector: Located, at: int, count: int, tile: Pointer) -> None:
 
 @_inlined
 def _evaluate(
-    vectors: Integers,
-    factors: Floats,
-    ends: Integers,
+    num_terms: int,
+    num_segments: int,
+    vectors: Pointer,
+    factors: Pointer,
+    ends: Pointer,
     first_segment: int,
     at: int,
     count: int,
@@ -264,15 +252,17 @@ def _evaluate(
 ) -> None:
     """Sets the tile to ``count`` elements of a sum from index ``at`` on."""
     spare = new_tile()
-    for k in range(len(vectors)):
-        vector = (vectors[k, 0], vectors[k, 1], vectors[k, 2], vectors[k, 3])
+    for k in range(num_terms):
+        vector = (vectors[4 * k], vectors[4 * k + 1], vectors[4 * k + 2], vectors[4 * k + 3])
         values = _decode(vector, at, count, spare if k else tile)
         segment = first_segment
         low = 0
         while low < count:
             high = min(ends[segment] - at, count)
-            factor = factors[k, segment]
-            scale = factors[k + 1, segment] if k + 1 == len(vectors) else float32(1)
+            factor = factors[k * num_segments + segment]
+            scale = (
+                factors[num_terms * num_segments + segment] if k + 1 == num_terms else float32(1)
+            )
             if k:
                 for i in range(low, high, WIDTH):
                     prefetch(values, i)
@@ -295,8 +285,9 @@ def _add_squares(
     tile: Pointer,
     at: int,
     count: int,
-    factors: Floats,
-    ends: Integers,
+    num_segments: int,
+    factors: Pointer,
+    ends: Pointer,
     segment: int,
     block: int,
     squares: Pointer,
@@ -311,7 +302,7 @@ def _add_squares(
     low = 0
     while low < count:
         end = ends[segment] - at
-        is_exact = block > 1 and factors[0, segment] == 1 and factors[1, segment] == 1
+        is_exact = block > 1 and factors[segment] == 1 and factors[num_segments + segment] == 1
         if is_exact:
             end = min(end, (low + block) & -block)
         high = min(end, count)
@@ -335,11 +326,13 @@ def _add_squares(
     return left, right
 
 
-@_compiled("int64[:, ::1]", "float32[:, ::1]", "int64[::1]", _LOCATED, *["int64"] * 4)
+@_compiled(*["int64"] * 5, _LOCATED, *["int64"] * 4)
 def combine(
-    vectors: Integers,
-    factors: Floats,
-    ends: Integers,
+    num_terms: int,
+    num_segments: int,
+    vectors_at: int,
+    factors_at: int,
+    ends_at: int,
     target: Located,
     residual_at: int,
     squares_at: int,
@@ -349,22 +342,27 @@ def combine(
     """Evaluates a sum from ``start`` to ``stop``, into a target or else into sums of squares.
 
     Args:
-        vectors: a `Located` for each term, [terms, 4].
-        factors: each term's factors and then the scale, [terms + 1, segments].
-        ends: the index after each segment.
+        num_terms: at least one.
+        num_segments: see `Units`.
+        vectors_at: a `Located` for each term, int64 [terms, 4].
+        factors_at: each term's factors and then the scale, fp32 [terms + 1, segments].
+        ends_at: the index after each segment, int64 [segments].
         target: receives the encoded sum, unless there are squares.
         residual_at: receives what the encoding loses, unless it is 0. It may be one of the terms.
         squares_at: the address of zeros in fp64 [segments], or 0.
         start: a multiple of `TILE`. With squares, it starts a segment.
         stop: a multiple of `TILE`, or the end. With squares, it ends a segment.
     """
+    vectors = pointer_to(vectors_at, int64)
+    factors = pointer_to(factors_at, float32)
+    ends = pointer_to(ends_at, int64)
     tile = new_tile()
     spare = new_tile()
-    length = max(_SHORT_TILE if vectors[0, 0] == Kind.FP32 else TILE, 1 << target[1])
-    for k in range(len(vectors)):
-        length = max(length, 1 << vectors[k, 1])
-    has_levels = len(vectors) == 1 and vectors[0, 0] != Kind.E3M0
-    block = 1 << vectors[0, 1] if has_levels else 1
+    length = max(_SHORT_TILE if vectors[0] == Kind.FP32 else TILE, 1 << target[1])
+    for k in range(num_terms):
+        length = max(length, 1 << vectors[4 * k + 1])
+    has_levels = num_terms == 1 and vectors[0] != Kind.E3M0
+    block = 1 << vectors[1] if has_levels else 1
     squares = pointer_to(squares_at, float64)
     sums = repeat(0.0), repeat(0.0)
     segment = 0
@@ -372,9 +370,11 @@ def combine(
         count = min(length, stop - at)
         while ends[segment] <= at:
             segment += 1
-        _evaluate(vectors, factors, ends, segment, at, count, tile)
+        _evaluate(num_terms, num_segments, vectors, factors, ends, segment, at, count, tile)
         if squares_at:
-            sums = _add_squares(tile, at, count, factors, ends, segment, block, squares, sums)
+            sums = _add_squares(
+                tile, at, count, num_segments, factors, ends, segment, block, squares, sums
+            )
         else:
             _encode(target, at, count, tile)
         if residual_at:
@@ -384,12 +384,12 @@ def combine(
                 store(residual, i, count - i, load(tile, i, WIDTH) - load(values, i, count - i))
 
 
-@_compiled(_STATE, _LOCATED, "UniTuple(float64, 3)", "boolean", _STATE, _LOCATED, "int64", "int64")
+@_compiled("UniTuple(float64, 3)", "int64", _STATE, _LOCATED, _STATE, _LOCATED, "int64", "int64")
 def outer_step(
+    numbers: tuple[float, float, float],
+    is_nesterov: int,
     old: tuple[int, int, int],
     gradient: Located,
-    numbers: tuple[float, float, float],
-    is_nesterov: bool,
     new: tuple[int, int, int],
     update: Located,
     start: int,

@@ -184,18 +184,19 @@ class Sum:
 
     def _work(
         self, target: Buffers | None, residual: Floats | None = None, squares: Doubles | None = None
-    ) -> Callable[[int, int], None]:
+    ) -> Callable[[int, int], object]:
         """Returns the computation of a range."""
         size = len(self)
         if size and self.units.ends[-1] != size:
             raise ValueError(f"the units cover {self.units.ends[-1]} elements instead of {size}")
+        vectors = np.array([x.locate(size) for x in self._vectors], np.int64)
         return backend.bind(
             backend.load().combine,
-            (self, target, residual, squares),
-            np.array([x.locate(size) for x in self._vectors]),
-            self._factors,
-            self.units.ends,
-            (0, 0, 0, 0) if target is None else target.locate(size, writes=True),
+            (self, vectors, target, residual, squares),
+            len(vectors),
+            len(self.units.ends),
+            *(x.ctypes.data for x in (vectors, self._factors, self.units.ends)),
+            *((0, 0, 0, 0) if target is None else target.locate(size, writes=True)),
             0 if residual is None else address_of(residual, 4 * size, writes=True),
             0 if squares is None else squares.ctypes.data,
         )

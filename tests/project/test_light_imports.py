@@ -40,7 +40,7 @@ def test_layout_and_core_are_usable_without_torch_and_grpc():
 def test_the_run_command_imports_neither_the_trainers_data_readers_nor_the_compiler():
     code = (
         "import sys; sys.modules['learner_client.train.sources.streams'] = None; "
-        "sys.modules['numba'] = sys.modules['scipy'] = None; "
+        "sys.modules['llvmlite'] = sys.modules['scipy'] = None; "
         "import diloco_fleet.commands.run"
     )
     done = subprocess.run([sys.executable, "-c", code], check=False, capture_output=True, text=True)

@@ -88,7 +88,7 @@ def test_the_wheel_merges_without_any_program_or_writable_cache(wheel, tmp_path)
     shutil.unpack_archive(wheel, tmp_path, "zip")
     # Permissions would not stop root, but a file in the place of a folder does.
     (blocked := tmp_path / "decoupled_diloco/kernels/__pycache__").touch()
-    caches = dict.fromkeys(("HOME", "XDG_CACHE_HOME", "NUMBA_CACHE_DIR"), str(blocked))
+    caches = dict.fromkeys(("HOME", "XDG_CACHE_HOME"), str(blocked))
     # Without `site`, an editable install cannot supply a module that the wheel lacks.
     libraries = os.pathsep.join(x for x in sys.path if x.endswith("-packages"))
     variables = caches | {"PATH": "", "PYTHONPATH": libraries, "NUMBA_DISABLE_JIT": "1"}

@@ -57,8 +57,9 @@ def test_an_image_has_neither_compiler_nor_pip_of_its_own(image: str) -> None:
 
 @pytest.mark.integration
 @pytest.mark.parametrize("image", IMAGES)
-def test_both_images_compile_the_kernels_and_only_the_learner_has_torch(image: str) -> None:
+def test_both_images_carry_compiled_kernels_and_only_the_learner_has_torch(image: str) -> None:
     script = (
+        "import sys; sys.modules['numba'] = None; "
         "import numpy; from decoupled_diloco.kernels import linalg; "
         "print(linalg.norm(numpy.float32([[3, 4]])), len(linalg.load()))"
     )

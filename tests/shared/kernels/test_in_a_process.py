@@ -36,7 +36,7 @@ def kernel(name: str):
     coded = blank(FORMATS[1], SIZE)
     located = coded.locate(SIZE)
     loops = backend.load()
-    step = tuple(at[:3]), located, (0.7, 0.9, 0.9), True, tuple(at[3:]), located, 0, SIZE
+    step = 0.7, 0.9, 0.9, True, *at[:3], *located, *at[3:], *located, 0, SIZE
     call = {
         "combine": partial(Sum(vectors[0])._work(coded), 0, SIZE),
         "outer_step": partial(loops.outer_step, *step),
@@ -92,11 +92,23 @@ def test_a_fork_of_a_process_with_threads_computes_the_same():
     assert child.exitcode == 0
 
 
-def test_no_argument_can_start_the_compiler():
-    with pytest.raises(TypeError, match="No matching definition"):
-        backend.load().carry_over(0, 0, 0, None)
-    for name in ("combine", "outer_step", "carry_over"):
-        assert len(getattr(backend.load(), name).signatures) == 1
+def test_with_a_cache_the_kernels_need_neither_numba_nor_most_of_scipy():
+    script = (
+        "import sys; sys.modules['numba'] = None; "
+        f"{NORM}; from decoupled_diloco.kernels import linalg; linalg.load(); "
+        "print('scipy.linalg' in sys.modules)"
+    )
+    assert python(script).split() == ["5.0", "False"]
+
+
+@pytest.mark.integration
+def test_scipy_works_as_usual_after_the_kernels_have_taken_its_blas():
+    script = (
+        "from decoupled_diloco.kernels import linalg; linalg.load(); "
+        "import scipy.linalg.cython_blas, scipy.linalg.cython_lapack; "
+        "print(scipy.linalg.det([[2.0]]), 'sgemm' in scipy.linalg.cython_blas.__pyx_capi__)"
+    )
+    assert python(script) == "2.0 True"
 
 
 @pytest.mark.integration
@@ -112,15 +124,5 @@ def test_no_argument_can_start_the_compiler():
     ids=["hub", "learner"],
 )
 def test_a_process_loads_the_kernels_before_it_serves_or_joins(start):
-    is_loaded = "import sys; print('decoupled_diloco.kernels.loops' in sys.modules)"
-    assert python(f"{start}; {is_loaded}") == "True"
-
-
-@pytest.mark.release
-def test_a_damaged_cache_is_ignored(tmp_path):
-    assert python(NORM, NUMBA_CACHE_DIR=str(tmp_path)) == "5.0"
-    cached = list(tmp_path.rglob("*.nbc"))
-    assert len(cached) == 3
-    for path in cached:
-        path.write_bytes(path.read_bytes()[:100])
-    assert python(NORM, NUMBA_CACHE_DIR=str(tmp_path)) == "5.0"
+    is_loaded = "from decoupled_diloco.kernels import load; print(load.cache_info().currsize)"
+    assert python(f"{start}; {is_loaded}") == "1"

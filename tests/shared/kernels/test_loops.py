@@ -5,6 +5,7 @@ from __future__ import annotations
 import ctypes
 import itertools
 import mmap
+from functools import partial
 
 import numpy as np
 import pytest
@@ -35,21 +36,21 @@ class Compiled:
     def combine(terms, scale, ends, start, stop, target, residual, squares):  # noqa: PLR0917
         vectors = np.array([vector.locate(int(ends[-1])) for vector, _ in terms])
         factors = np.array([np.resize(x, len(ends)) for x in (*(x for _, x in terms), scale)])
-        run = backend.load().combine
+        arrays = (x.ctypes.data for x in (vectors, factors, ends))
+        run = partial(backend.load().combine, len(terms), len(ends), *arrays)
         if squares is not None:
             squares[(ends > start) & (ends <= stop)] = 0
-            run(vectors, factors, ends, (0, 0, 0, 0), 0, squares.ctypes.data, start, stop)
+            run(0, 0, 0, 0, 0, squares.ctypes.data, start, stop)
         if target is not None:
             lost = 0 if residual is None else residual.ctypes.data
-            run(vectors, factors, ends, target.locate(int(ends[-1])), lost, 0, start, stop)
+            run(*target.locate(int(ends[-1])), lost, 0, start, stop)
 
     @staticmethod
     def outer_step(old, gradient, optimizer, start, stop, new, update):  # noqa: PLR0917
         size = len(old[0])
         before, after = (tuple(x.ctypes.data for x in state) for state in (old, new))
-        numbers = optimizer[:3], optimizer[3]
-        arguments = before, gradient.locate(size), *numbers, after, update.locate(size)
-        return backend.load().outer_step(*arguments, start, stop)
+        vectors = *before, *gradient.locate(size), *after, *update.locate(size)
+        return backend.load().outer_step(*optimizer, *vectors, start, stop)
 
 
 BOTH = (Compiled, formulas)

@@ -24,11 +24,7 @@ from tests.support.forking.client import MAX_REQUEST_BYTES, ForkClient, Request
 from tests.support.forking.programs import COMMANDS, LAUNCHERS, WRAPPERS, parse, runs_this_tree
 
 _PRELOADED = ("numpy.random", "torch", "torch._dynamo")  # an optimizer imports the last one
-_FOR_SCRIPTS = (
-    "decoupled_diloco.kernels.loops",
-    "learner_client.learner",
-    "learner_client.island.island",
-)
+_FOR_SCRIPTS = ("learner_client.learner", "learner_client.island.island")
 _FOR_COMMANDS = (
     *("learner_client.train.loop", "learner_client.train.evaluator", "synchronizer_server.server"),
     *("diloco_fleet.commands.run", "matplotlib.figure"),
@@ -63,8 +59,10 @@ def _serve(connection: socket.socket) -> NoReturn:
         request = Request(**json.loads(message))
         if runs_this_tree(request.environment):
             _preload(_FOR_SCRIPTS)
+            sys.modules["decoupled_diloco.kernels"].load()
             if parse(request.command).name in COMMANDS + WRAPPERS:
                 _preload(_FOR_COMMANDS)
+                sys.modules["decoupled_diloco.kernels.linalg"].load()
         if _fork_orphan():
             connection.close()
             _become(request, files)
