@@ -7,6 +7,7 @@ A level has at most 7 significant bits and a scale 8, so their product is exact 
 
 from __future__ import annotations
 
+import ctypes
 from enum import IntEnum
 from functools import lru_cache
 from typing import Final, NamedTuple
@@ -99,11 +100,15 @@ def _describe(kind: int, block: int, num_elements: int) -> tuple[int, int, int, 
 
 def address_of(buffer: NDArray[np.generic] | memoryview, size: int, *, writes: bool = False) -> int:
     """Returns where contiguous memory begins. Raises ValueError unless it has ``size`` bytes."""
-    if buffer.nbytes != size:
-        raise ValueError(f"a buffer has {buffer.nbytes} bytes instead of {size}")
+    view = buffer if isinstance(buffer, memoryview) else buffer.data
+    if view.nbytes != size:
+        raise ValueError(f"a buffer has {view.nbytes} bytes instead of {size}")
     if not size:
         return 0
-    data = np.frombuffer(buffer, np.uint8)
-    if writes and not data.flags.writeable:
+    if not view.c_contiguous:
+        raise ValueError("a buffer is not contiguous")
+    if not view.readonly:  # This takes a fifth of NumPy's time.
+        return ctypes.addressof(ctypes.c_char.from_buffer(view))
+    if writes:
         raise ValueError("a buffer is read-only")
-    return data.ctypes.data
+    return np.frombuffer(view, np.uint8).ctypes.data

@@ -35,7 +35,7 @@ _TARGETS: Final[dict[str, tuple[str, ...]]] = (
 """LLVM's families of processors with the features that each needs, the fastest first."""
 
 _WORD: Final = ctypes.c_int64
-_ARGUMENTS: Final = {
+_ARGUMENTS: Final[dict[str, list[Any]]] = {
     "combine": [_WORD] * 13,
     "outer_step": [*[ctypes.c_double] * 3, *[_WORD] * 17],
     "carry_over": [_WORD] * 4,

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import copy
 import sys
+from array import array
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
@@ -32,9 +33,9 @@ Doubles = NDArray[np.float64]
 _NO_BYTES: Final = memoryview(bytearray())
 
 
-def bytes_of(array: NDArray[np.generic]) -> memoryview:
+def bytes_of(vector: NDArray[np.generic]) -> memoryview:
     """Returns the memory of a contiguous vector as bytes, without a copy."""
-    return array.view(np.uint8).data
+    return vector.view(np.uint8).data
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -189,14 +190,17 @@ class Sum:
         size = len(self)
         if size and self.units.ends[-1] != size:
             raise ValueError(f"the units cover {self.units.ends[-1]} elements instead of {size}")
-        vectors = np.array([x.locate(size) for x in self._vectors], np.int64)
+        vectors = array("q", [word for x in self._vectors for word in x.locate(size)])
+        ends = self.units.ends
         return backend.bind(
             backend.load().combine,
             (self, vectors, target, residual, squares),
-            len(vectors),
-            len(self.units.ends),
-            *(x.ctypes.data for x in (vectors, self._factors, self.units.ends)),
+            len(self._vectors),
+            len(ends),
+            vectors.buffer_info()[0],
+            address_of(self._factors, 4 * (len(self._vectors) + 1) * len(ends)),
+            address_of(ends, 8 * len(ends)),
             *((0, 0, 0, 0) if target is None else target.locate(size, writes=True)),
             0 if residual is None else address_of(residual, 4 * size, writes=True),
-            0 if squares is None else squares.ctypes.data,
+            0 if squares is None else address_of(squares, 8 * len(ends), writes=True),
         )
