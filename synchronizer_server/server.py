@@ -48,16 +48,13 @@ from synchronizer_server.http.history import History
 from synchronizer_server.http.listener import INSECURE_HTTP_HINT, StatusPage
 from synchronizer_server.http.metrics import Metrics, ProcessView, view_of
 from synchronizer_server.leader.snapshot_uploads import SnapshotUploads
-from synchronizer_server.membership import (
-    LeaseStore,
-    Membership,
-    MemoryMembership,
-    RedisClient,
-    RedisFiles,
-    RedisLease,
-    RedisMembership,
-)
+from synchronizer_server.membership.base import Membership
+from synchronizer_server.membership.lease_base import LeaseStore
+from synchronizer_server.membership.redis import RedisMembership
 from synchronizer_server.membership.redis_address import require_secure_redis
+from synchronizer_server.membership.redis_client import RedisClient
+from synchronizer_server.membership.redis_credentials import RedisFiles
+from synchronizer_server.membership.redis_lease import RedisLease
 from synchronizer_server.merge.flattening import threads_for
 from synchronizer_server.node.assembly import Resources
 from synchronizer_server.node.election_setup import Election, new_election
@@ -300,7 +297,7 @@ class Server:
                     Reason.CONFIG_CONFLICT,
                     "peers are given but no redis: leader election needs Redis; give --redis",
                 )
-            return MemoryMembership(), None
+            return Membership(), None
         timeout_s = min(2.0, self._run.lease_timeout_s / 2)
         files = RedisFiles(
             ca=settings.redis_ca,

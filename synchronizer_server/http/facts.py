@@ -19,7 +19,7 @@ from synchronizer_server.election.leadership import Leadership
 from synchronizer_server.http.history import History
 from synchronizer_server.http.metrics import Exposition, ProcessView
 from synchronizer_server.leader.engine import Engine
-from synchronizer_server.membership import RedisClient
+from synchronizer_server.membership.redis_client import RedisClient
 
 FORMAT: Final = 1
 """Version of the JSON format. Adding keys does not change it."""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Protocol
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.values.versions import Incarnation
@@ -42,7 +41,7 @@ class MembershipState:
     drained: Mapping[str, Incarnation] = field(default_factory=dict)
 
 
-class Membership(Protocol):
+class Membership:
     """Members, incarnations, quorum, drains and the seeded mark of one group of one run.
 
     The synchronizer forwards the learners' heartbeats; learners never connect to this store. Every
@@ -52,6 +51,9 @@ class Membership(Protocol):
     Every write names its ``term``. If the lease store knows a higher term, the call writes nothing
     and raises ``STALE_TERM``. If it knows none, because there is no lease or it was emptied, any
     term may write.
+
+    This class itself is the membership of a synchronizer without Redis, and keeps nothing. Such a
+    process leads a single term, and its successor knows only what the round records hold.
     """
 
     async def grant_incarnation(self, learner_id: str, proposed: Incarnation) -> Incarnation:
@@ -72,6 +74,7 @@ class Membership(Protocol):
         Raises:
             DilocoError: ``STALE_TERM``, also when a later term has granted one already.
         """
+        return proposed
 
     async def heartbeat(self, batch: Mapping[str, Incarnation], term: int) -> None:
         """Marks learners as alive now.
@@ -88,12 +91,14 @@ class Membership(Protocol):
         Returns:
             The removed members, oldest heartbeat first.
         """
+        return []
 
     async def remove(self, learner_id: str, incarnation: Incarnation, term: int) -> bool:
         """Removes a member if that incarnation is its latest; returns whether it did.
 
         The incarnation stays recorded, so its number is never granted again.
         """
+        return False
 
     async def mark_drained(self, learner_id: str, number: int, term: int) -> None:
         """Records that this incarnation number was drained in this term, before a round does."""
@@ -104,15 +109,19 @@ class Membership(Protocol):
         Raises:
             UsageError: ``CONFIG_INVALID`` when it is below 1.
         """
+        check_quorum(quorum)
 
     async def mark_seeded(self, term: int) -> bool:
         """Marks the run as seeded; True for the first caller only."""
+        return False
 
     async def is_seeded(self) -> bool:
         """Returns whether the run was ever marked as seeded."""
+        return False
 
     async def read_back(self) -> MembershipState:
         """Returns, atomically, the state that a new leader needs."""
+        return MembershipState(members=(), quorum=None, seeded=False)
 
     async def aclose(self) -> None:
         """Closes any connections. Calling it again does nothing."""

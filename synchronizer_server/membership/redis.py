@@ -8,6 +8,7 @@ from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.membership import scripts
 from synchronizer_server.membership.base import (
     Member,
+    Membership,
     MembershipState,
     check_quorum,
     stale_grant,
@@ -16,7 +17,7 @@ from synchronizer_server.membership.base import (
 from synchronizer_server.membership.redis_client import RedisClient
 
 
-class RedisMembership:
+class RedisMembership(Membership):
     """A ``Membership`` in Redis.
 
     Args:

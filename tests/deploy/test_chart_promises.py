@@ -25,7 +25,7 @@ from decoupled_diloco.rpc.channel import parse_address
 from diloco_fleet.cli import diloco
 from learner_client.cli import cli as diloco_learner
 from synchronizer_server.cli import cli as diloco_synchronizer
-from synchronizer_server.membership import RedisClient
+from synchronizer_server.membership.redis_client import RedisClient
 from synchronizer_server.settings import ServerSettings
 from tests.support.deploy.chart import CHART, render, with_plain_names
 from tests.support.deploy.chart_values import CASES, CERT_MANAGER, MONITORING, WITHOUT_CARETAKER

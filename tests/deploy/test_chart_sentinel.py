@@ -14,7 +14,9 @@ import pytest
 from benchmarks.harness.polling import wait_for
 from decoupled_diloco.errors import DilocoError
 from diloco_fleet.local.plan import free_ports
-from synchronizer_server.membership import RedisClient, RedisFiles, RedisLease
+from synchronizer_server.membership.redis_client import RedisClient
+from synchronizer_server.membership.redis_credentials import RedisFiles
+from synchronizer_server.membership.redis_lease import RedisLease
 from tests.support.deploy.chart import render
 from tests.support.deploy.manifests import ROOT, environment, find
 from tests.support.programs import require_system_redis

@@ -14,7 +14,9 @@ from pathlib import Path
 import pytest
 
 from diloco_fleet.chaos.kubernetes.pods import _redis_options
-from synchronizer_server.membership import RedisClient, RedisFiles, RedisLease
+from synchronizer_server.membership.redis_client import RedisClient
+from synchronizer_server.membership.redis_credentials import RedisFiles
+from synchronizer_server.membership.redis_lease import RedisLease
 from tests.support.deploy.chart import render
 from tests.support.deploy.chart_values import CERT_MANAGER
 from tests.support.deploy.manifests import ROOT, Resource, containers, environment

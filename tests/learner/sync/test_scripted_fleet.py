@@ -10,7 +10,7 @@ from torch import nn
 
 from learner_client import Learner
 from synchronizer_server.core import events as ev
-from synchronizer_server.membership.memory import MemoryMembership
+from synchronizer_server.membership.base import Membership
 from synchronizer_server.node.assembly import Resources, assemble
 from synchronizer_server.service.synchronizer import SynchronizerService
 from tests.support.learner.learner_kit import scripted_runtime
@@ -70,7 +70,7 @@ async def fleet(dtype: torch.dtype, periods: tuple[int, ...], num_ticks: int):
     )
     outside = Resources(
         store=StoreInMemory(),
-        membership=MemoryMembership(lambda: now[0]),
+        membership=Membership(),
         tensors_runner=InlineRunner(),
         store_runner=InlineRunner(),
         clock=lambda: now[0],

@@ -19,8 +19,8 @@ from synchronizer_server.election.leadership import Candidate, Leadership
 from synchronizer_server.fragments.pending_pushes import PendingPush
 from synchronizer_server.fragments.updates import Update
 from synchronizer_server.leader.engine import Engine
-from synchronizer_server.membership import LeaseStore, Membership
-from synchronizer_server.membership.memory import MemoryMembership
+from synchronizer_server.membership.base import Membership
+from synchronizer_server.membership.lease_base import LeaseStore
 from synchronizer_server.node.assembly import Resources
 from synchronizer_server.node.election_setup import Election, new_election
 from synchronizer_server.node.node import Node
@@ -41,6 +41,7 @@ from tests.simulation.harness.memory_lease import MemoryLease
 from tests.simulation.harness.rpc import CALLER, Server
 from tests.simulation.harness.shard import SimulatedShard
 from tests.simulation.harness.store import SimulatedIdentity, SimulatedStore, StoreDisk
+from tests.support.synchronizer.memory_membership import MemoryMembership
 
 _KEY: Final = b"the key of the simulated synchronizers"
 _SERVER_SETTINGS: Final = ServerSettings()

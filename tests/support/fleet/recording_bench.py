@@ -17,7 +17,7 @@ from learner_client.model.inner_state import OptimizerState
 from learner_client.model.parameters import ModuleParameters
 from learner_client.train.optimizer import UncompiledAdamW
 from synchronizer_server.core import events as ev
-from synchronizer_server.membership.memory import MemoryMembership
+from synchronizer_server.membership.base import Membership
 from synchronizer_server.node.assembly import Resources, assemble
 from synchronizer_server.service.admin import AdminService
 from synchronizer_server.service.synchronizer import SynchronizerService
@@ -63,7 +63,7 @@ class Bench:
 
     async def start(self, folder, is_full, **run):
         outside = Resources(
-            store=StoreInMemory(), membership=MemoryMembership(lambda: self.now),
+            store=StoreInMemory(), membership=Membership(),
             tensors_runner=InlineRunner(), store_runner=InlineRunner(), clock=lambda: self.now,
             tape=TapeOptions(
                 folder=folder, max_bytes=1 << 26, is_full=is_full, platform=this_platform()

@@ -27,7 +27,6 @@ from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1.probe_pb2_grpc import add_ProbeServiceServicer_to_server
 from decoupled_diloco.values.versions import Version
 from synchronizer_server.core import events as ev
-from synchronizer_server.membership.memory import MemoryMembership
 from synchronizer_server.node.assembly import Resources, assemble
 from synchronizer_server.rpc.guard import Guard, Identify, identify_by
 from synchronizer_server.rpc.limits import PeerBounds, PeerLimits
@@ -38,6 +37,7 @@ from synchronizer_server.service.probe import ProbeService
 from synchronizer_server.service.switchboard import add_misdirected
 from synchronizer_server.service.synchronizer import SynchronizerService
 from tests.support.run_settings import run_settings
+from tests.support.synchronizer.memory_membership import MemoryMembership
 from tests.support.synchronizer.store_in_memory import StoreInMemory
 from tests.support.synchronizer.vectors import vector_for
 

@@ -12,17 +12,13 @@ import redis as redis_client
 
 from decoupled_diloco.rpc.claims import Claim
 from decoupled_diloco.values.versions import Incarnation
-from synchronizer_server.membership import (
-    LeaseStore,
-    LeaseView,
-    Member,
-    Membership,
-    MemoryMembership,
-    RedisClient,
-    RedisLease,
-    RedisMembership,
-)
+from synchronizer_server.membership.base import Member, Membership
+from synchronizer_server.membership.lease_base import LeaseStore, LeaseView
+from synchronizer_server.membership.redis import RedisMembership
+from synchronizer_server.membership.redis_client import RedisClient
+from synchronizer_server.membership.redis_lease import RedisLease
 from tests.simulation.harness.memory_lease import MemoryLease, MemoryLeaseServer
+from tests.support.synchronizer.memory_membership import MemoryMembership
 from tests.support.synchronizer.redis_server import RedisServer
 
 RUNS = itertools.count()

@@ -16,7 +16,6 @@ from decoupled_diloco.settings import RunSettings
 from synchronizer_server.core.election import NO_RECORD, Peer, Standing
 from synchronizer_server.election.leadership import Candidate, Leadership
 from synchronizer_server.http.history import History
-from synchronizer_server.membership import MemoryMembership
 from synchronizer_server.node.assembly import Resources
 from synchronizer_server.node.election_setup import Election
 from synchronizer_server.node.node import Node
@@ -28,6 +27,7 @@ from tests.simulation.harness.memory_lease import MemoryLease, MemoryLeaseServer
 from tests.support.scripted.environment import virtual
 from tests.support.synchronizer.fake_learner import make_settings
 from tests.support.synchronizer.inline_runner import InlineRunner
+from tests.support.synchronizer.memory_membership import MemoryMembership
 from tests.support.synchronizer.store_in_memory import StoreInMemory
 
 KEY = b"a key of sixteen bytes"

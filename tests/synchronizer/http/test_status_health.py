@@ -12,7 +12,7 @@ from benchmarks.harness.polling import until
 from decoupled_diloco.errors import Reason
 from synchronizer_server.http.history import History
 from synchronizer_server.http.metrics import ProcessView
-from synchronizer_server.membership import RedisClient
+from synchronizer_server.membership.redis_client import RedisClient
 from tests.support.messages import mentions
 from tests.support.synchronizer.fake_learner import PATIENCE_S, make_settings
 from tests.support.synchronizer.node_kit import running_nodes

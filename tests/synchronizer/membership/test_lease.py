@@ -11,7 +11,7 @@ import pytest_asyncio
 
 from benchmarks.harness.polling import until
 from decoupled_diloco.errors import DilocoError, Reason
-from synchronizer_server.membership import LeaseView
+from synchronizer_server.membership.lease_base import LeaseView
 from synchronizer_server.membership.redis_client import MAX_TERM
 from tests.support.synchronizer.lease_stores import (
     LONG_S,

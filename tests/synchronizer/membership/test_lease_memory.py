@@ -6,7 +6,6 @@ import pytest
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.values.versions import Incarnation
-from synchronizer_server.membership import MemoryMembership
 from tests.simulation.harness.memory_lease import MemoryLease, MemoryLeaseServer
 from tests.support.synchronizer.lease_stores import (
     InMemoryBackend,
@@ -16,6 +15,7 @@ from tests.support.synchronizer.lease_stores import (
     take,
 )
 from tests.support.synchronizer.lossy_link import LossyLink, Reachability
+from tests.support.synchronizer.memory_membership import MemoryMembership
 
 pytestmark = pytest.mark.asyncio
 BACKEND = InMemoryBackend()

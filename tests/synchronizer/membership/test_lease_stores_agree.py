@@ -13,12 +13,8 @@ from hypothesis import strategies as st
 
 from decoupled_diloco.errors import DilocoError
 from decoupled_diloco.values.versions import Incarnation
-from synchronizer_server.membership import (
-    LeaseStore,
-    LeaseView,
-    Member,
-    Membership,
-)
+from synchronizer_server.membership.base import Member, Membership
+from synchronizer_server.membership.lease_base import LeaseStore, LeaseView
 from tests.support.properties import examples
 from tests.support.synchronizer.lease_stores import (
     InMemoryBackend,

@@ -14,7 +14,7 @@ import redis as redis_client
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.values.versions import Incarnation
-from synchronizer_server.membership import RedisClient
+from synchronizer_server.membership.redis_client import RedisClient
 from tests.support.synchronizer.lease_stores import (
     CALLS,
     LEASE_CALLS,

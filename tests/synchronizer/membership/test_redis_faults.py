@@ -17,7 +17,7 @@ import pytest
 from benchmarks.harness.polling import until
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.values.versions import Incarnation
-from synchronizer_server.membership import RedisClient
+from synchronizer_server.membership.redis_client import RedisClient
 from synchronizer_server.membership.redis_connections import Connection
 from tests.support.synchronizer.lease_stores import (
     CALLS,

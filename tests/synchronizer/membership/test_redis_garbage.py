@@ -10,7 +10,7 @@ import pytest_asyncio
 import redis as redis_client
 
 from decoupled_diloco.errors import DilocoError, Reason
-from synchronizer_server.membership import Member
+from synchronizer_server.membership.base import Member
 from tests.support.synchronizer.lease_stores import (
     CALLS,
     LEASE_CALLS,

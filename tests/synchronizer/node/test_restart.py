@@ -16,7 +16,7 @@ from decoupled_diloco.rpc.wire import version_to
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.fragments.commits import Committer
-from synchronizer_server.membership import MembershipState, MemoryMembership
+from synchronizer_server.membership.base import MembershipState
 from synchronizer_server.store import DiskStore
 from synchronizer_server.store.envelope import encode_run
 from tests.support.messages import log_lines
@@ -31,6 +31,7 @@ from tests.support.synchronizer.fake_learner import (
     serving,
 )
 from tests.support.synchronizer.fake_watcher import FakeWatcher
+from tests.support.synchronizer.memory_membership import MemoryMembership
 from tests.support.synchronizer.store_in_memory import StoreInMemory
 
 pytestmark = pytest.mark.asyncio

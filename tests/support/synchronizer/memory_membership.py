@@ -1,4 +1,4 @@
-"""Membership in the synchronizer's own memory: the default without Redis."""
+"""Membership in memory, which stands in for Redis."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.membership.base import (
     Member,
+    Membership,
     MembershipState,
     check_quorum,
     stale_grant,
@@ -48,8 +49,8 @@ class MembershipData:
             raise stale_term(subject, term, self.term)
 
 
-class MemoryMembership:
-    """A ``Membership`` that ends with the process. A restart uses the round record instead.
+class MemoryMembership(Membership):
+    """A ``Membership`` that answers as `RedisMembership` does.
 
     Args:
         clock: monotonic seconds.
