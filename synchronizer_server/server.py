@@ -67,14 +67,14 @@ from synchronizer_server.node.snapshot_folder import WAIT_S, SnapshotFolder
 from synchronizer_server.node.standby_snapshots import keep_standby_snapshots
 from synchronizer_server.rpc.refusals import Refusals
 from synchronizer_server.runner import Runner, ThreadRunner
+from synchronizer_server.service.admin import AdminService
 from synchronizer_server.service.health import add_reflection
 from synchronizer_server.service.switchboard import (
     ReplicationService,
     Switchboard,
-    SwitchedAdmin,
-    SwitchedSynchronizer,
     add_misdirected,
 )
+from synchronizer_server.service.synchronizer import SynchronizerService
 from synchronizer_server.settings import ServerSettings
 from synchronizer_server.shards.group import DeferredSync, Shards
 from synchronizer_server.shards.resharding import Resharding
@@ -418,11 +418,11 @@ class Server:
         ports = Ports(self._settings, self._run, self._security, self._refusals)
         server = ports.server
         synchronizer_pb2_grpc.add_SynchronizerServiceServicer_to_server(
-            SwitchedSynchronizer(board), server
+            SynchronizerService(board), server
         )
-        admin_pb2_grpc.add_AdminServiceServicer_to_server(SwitchedAdmin(board), server)
+        admin_pb2_grpc.add_AdminServiceServicer_to_server(AdminService(board), server)
         replication_pb2_grpc.add_ReplicationServiceServicer_to_server(
-            ReplicationService(lambda: board.replication, board.no_replication), server
+            ReplicationService(board.replication), server
         )
         add_misdirected(server, self._refusals)
         add_reflection(server, (*SERVICES, *COMMON_SERVICES))

@@ -102,21 +102,10 @@ def view_of(
         run_id: the run.
         loop_delay: its event loop's delay; None if it is not measured.
     """
-    served: Engine | None = None
-
-    def engine() -> Engine | None:
-        """Returns the engine whose status is served, which outlasts its term during shutdown."""
-        nonlocal served
-        if node.assembled is not None:
-            served = node.assembled.engine
-        if board.admin is None:
-            served = None
-        return served
-
     return ProcessView(
         run_id=run_id,
         status=board.status,
-        engine=engine,
+        engine=lambda: None if board.leading is None else board.leading.engine,
         lease_store_answers=lambda: (
             None if election is None else election.leadership.lease_store_answers
         ),

@@ -42,9 +42,7 @@ from synchronizer_server.node.promotion import PromotionHandler
 from synchronizer_server.node.standby import StandbyCopy
 from synchronizer_server.replication.replicas import Replicas
 from synchronizer_server.rpc.refusals import Refusals
-from synchronizer_server.service.admin import AdminService
 from synchronizer_server.service.switchboard import Switchboard
-from synchronizer_server.service.synchronizer import SynchronizerService
 from synchronizer_server.settings import ServerSettings
 from synchronizer_server.store.cut import Cut
 from synchronizer_server.tasks import cancel, first_of
@@ -107,16 +105,6 @@ class Node:
     def security(self) -> Security:
         """How connections of this process are protected."""
         return self._resources.security
-
-    def engine(self) -> Engine:
-        """Returns the engine of the term that this process leads.
-
-        Raises:
-            DilocoError: NOT_LEADING or STARTING.
-        """
-        if self.assembled is None:
-            raise self._board.not_leading()
-        return self.assembled.engine
 
     def why_not_ready(self) -> str:
         """Returns why this process can neither serve the run nor take over; empty if it can."""
@@ -231,11 +219,7 @@ class Node:
             reach(FaultPoint.MID_TAKEOVER)
         engine = assembled.engine
         self.assembled = assembled
-        self._board.lead(
-            SynchronizerService(engine, assembled.joins),
-            AdminService(engine, assembled.joins),
-            None if engine.deps.replicas is None else engine.deps.replicas.leader,
-        )
+        self._board.lead(engine, assembled.joins)
         if self._promotion is not None:
             self._promotion.on_serving(engine)
         if election is None:

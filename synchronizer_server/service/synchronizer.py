@@ -29,15 +29,15 @@ from synchronizer_server.leader import watching
 from synchronizer_server.leader.data_leases import lease_data
 from synchronizer_server.leader.engine import Engine
 from synchronizer_server.leader.incarnations import require_current, require_run, require_sender
-from synchronizer_server.leader.joining import JoinHandler
 from synchronizer_server.leader.pushes import handle_push
 from synchronizer_server.leader.recovery_streams import serve_donor, serve_recipient
 from synchronizer_server.leader.sites.routing import RelayLink
-from synchronizer_server.rpc.answers import Context, Rpc, answers, streaming, unary
+from synchronizer_server.rpc.answers import Context, Rpc, streaming, unary
 from synchronizer_server.rpc.convert import MAX_FRAGMENTS, check_id
 from synchronizer_server.rpc.limits import MAX_STRIPES
 from synchronizer_server.service.buffers import fetch_buffers, offer_buffers
 from synchronizer_server.service.report import report
+from synchronizer_server.service.switchboard import Switchboard
 from synchronizer_server.shards.session import BEATS_PER_TIMEOUT
 from synchronizer_server.tasks import cancel
 
@@ -164,35 +164,30 @@ def _log(engine: Engine, site: str, address: str, why_gone: str) -> None:
 
 def _on_engine(kind: Callable[..., Rpc], handle: Callable[[Engine, Any], object]) -> Rpc:
     """Returns the RPC, `unary` or `streaming`, that a function of the engine serves."""
-    return kind(lambda service, request: handle(service._engine, request))
+    return kind(lambda service, request: handle(service._board.require_leading().engine, request))
 
 
 class SynchronizerService(rpc.SynchronizerServiceServicer):
-    """Serves learners, observers and relays.
+    """Serves learners, observers and relays while this process leads."""
 
-    Args:
-        engine: the leader's engine.
-        joins: handles Join and Leave.
-    """
-
-    def __init__(self, engine: Engine, joins: JoinHandler) -> None:
-        self._engine = engine
-        self._joins = joins
+    def __init__(self, board: Switchboard) -> None:
+        self._board = board
 
     @unary
     async def Join(self, request: pb.JoinRequest) -> pb.JoinResponse:
         """Grants an incarnation."""
-        return await self._joins.join(request)
+        return await self._board.require_leading().joins.join(request)
 
     @unary
     async def Leave(self, request: pb.LeaveRequest) -> pb.LeaveResponse:
         """Removes a learner from the run."""
-        return await self._joins.leave(request)
+        return await self._board.require_leading().joins.leave(request)
 
     @streaming
     def Relay(self, requests: AsyncIterator[pb.RelayRequest]) -> AsyncIterator[pb.RelayResponse]:
         """Commands one relay."""
-        return relay(self._engine, self._joins.origin, requests)
+        leading = self._board.require_leading()
+        return relay(leading.engine, leading.joins.origin, requests)
 
     async def Watch(
         self, request: pb.WatchRequest, context: Context
@@ -202,10 +197,11 @@ class SynchronizerService(rpc.SynchronizerServiceServicer):
         if request.HasField("fetch"):
             messages = watch.serve(self, request, context)
         else:
-            messages = answers(context, watching.watch(self._engine, request))
+            messages = self._watch(request, context)
         async for message in messages:
             yield message
 
+    _watch = _on_engine(streaming, watching.watch)
     Report = _on_engine(streaming, report)
     Push = _on_engine(unary, push)
     FetchRange = _on_engine(streaming, watching.fetch_range)

@@ -151,7 +151,7 @@ async def test_unauthorized_change_is_found(
 
     async def careless(self: Any, request: admin_pb2.GetRunRequest, context: Any) -> Any:
         if request.protocol_version > 2**31:
-            self._engine.core.state.quorum += 1
+            self._board.leading.engine.core.state.quorum += 1
         return await serve(self, request, context)
 
     monkeypatch.setattr(AdminService, "GetRun", careless)
@@ -168,7 +168,7 @@ async def test_learner_admitted_without_a_join_is_found(
     async def careless(self: Any, request: pb.LeaveRequest, context: Any) -> Any:
         if request.reason not in {"", "done"}:
             uninvited = pb.JoinRequest(learner_id="uninvited")
-            await self._joins._grant("uninvited", uninvited, PROTOCOL_VERSION)
+            await self._board.leading.joins._grant("uninvited", uninvited, PROTOCOL_VERSION)
         return await serve(self, request, context)
 
     monkeypatch.setattr(SynchronizerService, "Leave", careless)

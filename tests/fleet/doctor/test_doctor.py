@@ -151,14 +151,16 @@ async def test_routes_to_shards_are_checked_without_the_right_to_the_status(tmp_
 
 async def test_the_shards_of_a_standby_are_checked_too(tmp_path, monkeypatch):
     get_run = AdminService.GetRun
+    following = []
+
+    async def leads_or_follows(service, request, context):
+        if service._board.require_leading().engine in following:
+            await refuse(context, DilocoError(Reason.NOT_LEADING, "follows"))
+        return await get_run(service, request, context)
+
+    monkeypatch.setattr(AdminService, "GetRun", leads_or_follows)
     async with running(tmp_path / "a", 2) as leader, running(tmp_path / "b", 2) as standby:
-
-        async def leads_or_follows(service, request, context):
-            if service._engine is standby.engine:
-                await refuse(context, DilocoError(Reason.NOT_LEADING, "follows"))
-            return await get_run(service, request, context)
-
-        monkeypatch.setattr(AdminService, "GetRun", leads_or_follows)
+        following.append(standby.engine)
         await standby.stop_shard(1)
         await until(lambda: not standby.engine.deps.shards.views[1].is_connected)
         found = await of_shards(f"{standby.address},{leader.address}", "--role", "synchronizer")

@@ -12,6 +12,7 @@ from learner_client import Learner
 from synchronizer_server.core import events as ev
 from synchronizer_server.membership.base import Membership
 from synchronizer_server.node.assembly import Resources, assemble
+from synchronizer_server.service.switchboard import Leading, Switchboard
 from synchronizer_server.service.synchronizer import SynchronizerService
 from tests.support.learner.learner_kit import scripted_runtime
 from tests.support.learner.memory_transport import InMemoryTransport
@@ -77,7 +78,7 @@ async def fleet(dtype: torch.dtype, periods: tuple[int, ...], num_ticks: int):
     )
     assembled = await assemble(settings, outside, max_staged_bytes=1 << 24)
     engine = assembled.engine
-    service = SynchronizerService(engine, assembled.joins)
+    service = SynchronizerService(Switchboard(leading=Leading(engine, assembled.joins)))
     trainees = [Trainee(service, i, period, dtype) for i, period in enumerate(periods)]
     async with contextlib.AsyncExitStack() as stack:
         for trainee in trainees:

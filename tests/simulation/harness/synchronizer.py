@@ -26,12 +26,12 @@ from synchronizer_server.node.election_setup import Election, new_election
 from synchronizer_server.node.node import Node
 from synchronizer_server.node.restore import LATEST, RestoreResult, restore_snapshot
 from synchronizer_server.rpc.refusals import Refusals
+from synchronizer_server.service.admin import AdminService
 from synchronizer_server.service.switchboard import (
     ReplicationService,
     Switchboard,
-    SwitchedAdmin,
-    SwitchedSynchronizer,
 )
+from synchronizer_server.service.synchronizer import SynchronizerService
 from synchronizer_server.settings import ServerSettings
 from synchronizer_server.shards.group import DeferredSync, Group, Shards
 from tests.simulation.harness.environment import Environment, observe
@@ -168,11 +168,11 @@ class SimulatedSynchronizer(Machine):
         async def listen() -> None:
             server: Any = Server(loop)
             synchronizer_pb2_grpc.add_SynchronizerServiceServicer_to_server(
-                SwitchedSynchronizer(board), server
+                SynchronizerService(board), server
             )
-            admin_pb2_grpc.add_AdminServiceServicer_to_server(SwitchedAdmin(board), server)
+            admin_pb2_grpc.add_AdminServiceServicer_to_server(AdminService(board), server)
             replication_pb2_grpc.add_ReplicationServiceServicer_to_server(
-                ReplicationService(lambda: board.replication, board.no_replication), server
+                ReplicationService(board.replication), server
             )
             environment.rpc.servers[self.name] = server
 

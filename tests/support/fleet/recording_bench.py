@@ -20,6 +20,7 @@ from synchronizer_server.core import events as ev
 from synchronizer_server.membership.base import Membership
 from synchronizer_server.node.assembly import Resources, assemble
 from synchronizer_server.service.admin import AdminService
+from synchronizer_server.service.switchboard import Leading, Switchboard
 from synchronizer_server.service.synchronizer import SynchronizerService
 from synchronizer_server.tape.recording import TapeOptions
 from tests.support.learner.learner_kit import scripted_runtime
@@ -72,8 +73,9 @@ class Bench:
         settings = paper_settings(num_learners=3, num_fragments=4, sync_interval=4, **run)
         made = await assemble(settings, outside, max_staged_bytes=1 << 24)
         self.engine, self.session = made.engine, made.engine.deps.tape
-        self.service = SynchronizerService(made.engine, made.joins)
-        self.admin = AdminService(made.engine, made.joins)
+        board = Switchboard(leading=Leading(made.engine, made.joins))
+        self.service = SynchronizerService(board)
+        self.admin = AdminService(board)
         self.stack.callback(self.session.close)
         for seed, name in enumerate("abc"):
             await self.join(name, seed)

@@ -41,14 +41,14 @@ from synchronizer_server.leader.engine import Engine
 from synchronizer_server.rpc.guard import Guard, identify_by
 from synchronizer_server.rpc.limits import PeerLimits
 from synchronizer_server.rpc.refusals import Refusals
+from synchronizer_server.service.admin import AdminService
 from synchronizer_server.service.authority import AuthorityService
 from synchronizer_server.service.probe import ProbeService
 from synchronizer_server.service.switchboard import (
     ReplicationService,
-    SwitchedAdmin,
-    SwitchedSynchronizer,
     add_misdirected,
 )
+from synchronizer_server.service.synchronizer import SynchronizerService
 from synchronizer_server.settings import ServerSettings
 from synchronizer_server.tape.recording import TapeOptions
 from tests.simulation.harness.memory_lease import MemoryLease, MemoryLeaseServer
@@ -202,11 +202,11 @@ class Leader:
         board = self.process.board
         self._server = grpc.aio.server(options=server_options(), interceptors=(guard,))
         synchronizer_pb2_grpc.add_SynchronizerServiceServicer_to_server(
-            SwitchedSynchronizer(board), self._server
+            SynchronizerService(board), self._server
         )
-        admin_pb2_grpc.add_AdminServiceServicer_to_server(SwitchedAdmin(board), self._server)
+        admin_pb2_grpc.add_AdminServiceServicer_to_server(AdminService(board), self._server)
         replication_pb2_grpc.add_ReplicationServiceServicer_to_server(
-            ReplicationService(lambda: board.replication, board.no_replication), self._server
+            ReplicationService(board.replication), self._server
         )
         add_misdirected(self._server, Refusals())
         probes = ProbeService(identify_by(None), self.process.node.refusals)

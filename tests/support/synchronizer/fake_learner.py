@@ -34,7 +34,7 @@ from synchronizer_server.rpc.refusals import Refusals
 from synchronizer_server.runner import Runner, ThreadRunner
 from synchronizer_server.service.admin import AdminService
 from synchronizer_server.service.probe import ProbeService
-from synchronizer_server.service.switchboard import add_misdirected
+from synchronizer_server.service.switchboard import Leading, Switchboard, add_misdirected
 from synchronizer_server.service.synchronizer import SynchronizerService
 from tests.support.run_settings import run_settings
 from tests.support.synchronizer.memory_membership import MemoryMembership
@@ -135,12 +135,11 @@ class LoopbackLeader:
         identify = self.identify or identify_by(None)
         self.guard = Guard(identify, self.limits, self.refusals, self.denied)
         self._server = grpc.aio.server(options=server_options(), interceptors=(self.guard,))
+        board = Switchboard(leading=Leading(self.engine, self.joins))
         synchronizer_pb2_grpc.add_SynchronizerServiceServicer_to_server(
-            SynchronizerService(self.engine, self.joins), self._server
+            SynchronizerService(board), self._server
         )
-        admin_pb2_grpc.add_AdminServiceServicer_to_server(
-            AdminService(self.engine, self.joins), self._server
-        )
+        admin_pb2_grpc.add_AdminServiceServicer_to_server(AdminService(board), self._server)
         add_misdirected(self._server, self.refusals)
         add_ProbeServiceServicer_to_server(ProbeService(identify, self.refusals), self._server)
         self.port = add_port(self._server, "127.0.0.1:0", self.security, by_token=self.by_token)

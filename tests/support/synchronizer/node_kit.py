@@ -85,7 +85,7 @@ class Process:
 
     @property
     def leads(self) -> bool:
-        return self.board.synchronizer is not None
+        return self.board.leading is not None
 
     @property
     def waits(self) -> tuple[str, str]:

@@ -20,7 +20,8 @@ from decoupled_diloco.v1 import admin_pb2, admin_pb2_grpc
 from synchronizer_server.node.own_certificates import OwnCertificates
 from synchronizer_server.node.ports import Ports
 from synchronizer_server.rpc.refusals import Refusals
-from synchronizer_server.service.switchboard import Switchboard, SwitchedAdmin
+from synchronizer_server.service.admin import AdminService
+from synchronizer_server.service.switchboard import Switchboard
 from synchronizer_server.settings import ServerSettings
 
 
@@ -65,7 +66,7 @@ async def hub_in(
     settings = certificates.settings
     run = RunSettings(run_id=run_id or "none")
     ports = Ports(settings, run, settings.security(), Refusals(), is_shard=not run_id)
-    admin_pb2_grpc.add_AdminServiceServicer_to_server(SwitchedAdmin(Switchboard()), ports.server)
+    admin_pb2_grpc.add_AdminServiceServicer_to_server(AdminService(Switchboard()), ports.server)
     if run_id:
         ports.authority.addresses = certificates.announce(ports.port)
     await ports.start()

@@ -18,9 +18,7 @@ from synchronizer_server.http.facts import Sources
 from synchronizer_server.http.history import History
 from synchronizer_server.http.listener import StatusPage
 from synchronizer_server.http.metrics import Exposition, Metrics, ProcessView, view_of
-from synchronizer_server.service.admin import AdminService
 from synchronizer_server.service.switchboard import Switchboard
-from synchronizer_server.service.synchronizer import SynchronizerService
 from tests.support.synchronizer.fake_learner import PATIENCE_S, LoopbackLeader, serving
 from tests.support.synchronizer.node_kit import Process, running_nodes
 
@@ -127,11 +125,7 @@ async def shown(
     """A fleet with a page."""
     history, board = History(), Switchboard()
     async with serving(on_event=history.record, **changes) as fleet:
-        board.lead(
-            SynchronizerService(fleet.engine, fleet.joins),
-            AdminService(fleet.engine, fleet.joins),
-            None,
-        )
+        board.lead(fleet.engine, fleet.joins)
         source = ProcessView(status=board.status, engine=lambda: fleet.engine)
         sources = sources_of(
             source, history, store, metrics=Metrics(source).collect, **(more or {})

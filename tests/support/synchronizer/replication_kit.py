@@ -324,16 +324,17 @@ async def leading(
     if lineage is not None:
         leader.describe(DESCRIPTION)
         led.send(lineage.whole())
-    service = ReplicationService(lambda: led.leader, not_leading)
-    async with serve(service) as led.address:
+
+    def leader() -> ReplicationLeader:
+        if led.leader is None:
+            raise DilocoError(Reason.NOT_LEADING, "leader-2 leads; ask there")
+        return led.leader
+
+    async with serve(ReplicationService(leader)) as led.address:
         try:
             yield led
         finally:
             runner.close()
-
-
-def not_leading() -> DilocoError:
-    return DilocoError(Reason.NOT_LEADING, "leader-2 leads; ask there")
 
 
 class Scripted(rpc.ReplicationServiceServicer):

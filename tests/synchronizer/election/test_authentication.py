@@ -31,7 +31,8 @@ from synchronizer_server.election.authentication import (
     signed_status,
 )
 from synchronizer_server.election.peers import PeerClient
-from synchronizer_server.service.switchboard import Switchboard, SwitchedAdmin
+from synchronizer_server.service.admin import AdminService
+from synchronizer_server.service.switchboard import Switchboard
 from tests.support.synchronizer.replication_kit import (
     KEY,
     SETTINGS,
@@ -257,7 +258,7 @@ class Asking:
 async def test_a_peer_that_holds_the_key_is_believed(role: str) -> None:
     claim = claim_of(4)
     board = Switchboard(key=KEY, follower_status=lambda: status_of(claim, role))
-    async with answering(SwitchedAdmin(board)) as address:
+    async with answering(AdminService(board)) as address:
         asking = Asking(address)
         leads = Holder(term=4, leader_id="leader-1", address=address)
         (peer,) = await asking.asker.ask()
@@ -277,7 +278,7 @@ async def test_peer_status_of_a_large_fleet_is_received() -> None:
     )
     assert status.ByteSize() > MAX_MESSAGE_BYTES
     board = Switchboard(key=KEY, follower_status=lambda: status)
-    async with answering(SwitchedAdmin(board)) as address:
+    async with answering(AdminService(board)) as address:
         assert [peer.position for peer in await Asking(address).asker.ask()] == [(4, 9)]
 
 
@@ -310,7 +311,7 @@ async def test_unsigned_peer_status_is_ignored(
 async def test_an_answer_that_was_changed_on_the_way_is_not_believed(
     field: str, value: object
 ) -> None:
-    class Changes(SwitchedAdmin):
+    class Changes(AdminService):
         async def GetStatus(  # noqa: N802
             self, request: admin_pb2.GetStatusRequest, context: Any
         ) -> admin_pb2.GetStatusResponse:
@@ -330,7 +331,7 @@ async def test_an_answer_that_was_changed_on_the_way_is_not_believed(
 async def test_the_stores_with_every_round_are_believed_only_as_they_were_signed(
     added: list[str], believed: set[str]
 ) -> None:
-    class Changes(SwitchedAdmin):
+    class Changes(AdminService):
         async def GetStatus(  # noqa: N802
             self, request: admin_pb2.GetStatusRequest, context: Any
         ) -> admin_pb2.GetStatusResponse:
@@ -347,7 +348,7 @@ async def test_the_stores_with_every_round_are_believed_only_as_they_were_signed
 @pytest.mark.asyncio
 async def test_status_without_a_nonce_is_not_signed() -> None:
     board = Switchboard(key=KEY, follower_status=lambda: status_of(claim_of(4)))
-    async with answering(SwitchedAdmin(board)) as address:
+    async with answering(AdminService(board)) as address:
         channel = open_channel(address, "operator")
         stub = admin_pb2_grpc.AdminServiceStub(channel)
         status = await stub.GetStatus(admin_pb2.GetStatusRequest())

@@ -281,7 +281,7 @@ async def test_the_table_fits_with_leases_and_breaks_no_name(tmp_path: Path, tab
             local_step=123_456, tokens_per_second=1e6, last_reason="OUT_OF_MEMORY_BUDGET",
             data_position=123_456_789, data_stop=123_459_999, recent_loss=2.5, dropped=100,
         )  # fmt: skip
-        viewer.board.admin.status = lambda: status
+        viewer.board.leading.status = lambda: status
         await tab.open(viewer.page.url)
         await tab.until(shows("#learners", "123,456,789"))
         for width in (1400, 1241, 1100, 900, 320):
@@ -348,7 +348,7 @@ async def test_it_keeps_up_when_another_synchronizer_leads(tmp_path: Path, tab: 
     async with shown(tmp_path, **fleet_of(1)) as (fleet, viewer):
         (a,) = await fleet.seeded("learner-0")
         board = viewer.board
-        admin = board.admin
+        leading = board.leading
         await a.turn()
         await tab.open(viewer.page.url)
         await tab.until(shows("#signs", "1 of 1 live"))
@@ -361,7 +361,7 @@ async def test_it_keeps_up_when_another_synchronizer_leads(tmp_path: Path, tab: 
         assert await tab.ask("document.querySelector('#learner-section').hidden")
         assert not await tab.ask(shows("#signs", "live"))
         assert await tab.text("#connection") == "live", "a standby is connected, too"
-        board.admin = admin
+        board.leading = leading
         await tab.until(shows("#leader", "leads in term 1"))
         await tab.until(shows("#learners", "learner-0"))
         assert tab.problems == []

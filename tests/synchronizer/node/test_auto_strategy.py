@@ -97,16 +97,14 @@ async def test_the_choice_is_taped_although_a_standby_was_told_the_default(large
         nodes.names(leader)
         nodes.start(leader)
         await until(lambda: leader.leads)
-        service = leader.board.synchronizer
-        replication = ReplicationService(
-            lambda: service._engine.deps.replicas.leader, kit.not_leading
-        )
+        joins = leader.board.leading.joins
+        replication = ReplicationService(leader.board.replication)
         hello, key = kit.hello(), leader.election.key
         async with (
             kit.serve(replication) as address,
             kit.raw_stream(address, hello, key=key) as call,
         ):
             assert json.loads((await call.read()).run.settings_json)["strategy"] == "balanced"
-            joined = await service._joins.join(FakeLearner(None, "a").join_request())
+            joined = await joins.join(FakeLearner(None, "a").join_request())
         assert joined.settings.strategy == "sub-tensor"
     assert Tape(folder).settings.strategy == "sub-tensor"

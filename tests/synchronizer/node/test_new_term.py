@@ -173,7 +173,7 @@ async def test_a_term_that_failed_after_the_hand_over_begins_again_from_the_stor
     await until(lambda: lease_store.server.term > 4 and lease_store.server.lease is None)
     store.full = False
     await until(lambda: alone.leads)
-    updates = alone.node.engine().updates
+    updates = alone.node.assembled.engine.updates
     assert bits({p: updates.state(p) for p in lineage.states}) == bits(lineage.states)
 
 
@@ -195,7 +195,7 @@ async def test_a_deposed_leader_frees_its_model_before_it_loads_the_store(tmp_pa
         lease_store.names(alone)
         lease_store.start(alone)
         await until(lambda: alone.leads)
-        models.append(weakref.ref(alone.node.engine().updates.state(0)))
+        models.append(weakref.ref(alone.node.assembled.engine.updates.state(0)))
         alone.leadership.on_claim(
             Claim(run_id=RUN.run_id, term=99, leader_id="other").signed_with(KEY)
         )

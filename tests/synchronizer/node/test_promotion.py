@@ -15,7 +15,8 @@ from decoupled_diloco.rpc.claims import Claim
 from decoupled_diloco.v1 import admin_pb2 as pb
 from synchronizer_server.core.election import SPREAD, TERM_GAP, Role
 from synchronizer_server.node import promotion
-from synchronizer_server.service.switchboard import Switchboard, SwitchedAdmin
+from synchronizer_server.service.admin import AdminService
+from synchronizer_server.service.switchboard import Switchboard
 from tests.simulation.harness.memory_lease import MemoryLease
 from tests.support.synchronizer.node_kit import (
     KEY,
@@ -242,5 +243,5 @@ async def test_a_status_request_delivers_the_callers_claim() -> None:
     heard: list[Claim] = []
     board = Switchboard(on_claim=heard.append)
     request = pb.GetStatusRequest(claim=claim.to_proto())
-    await SwitchedAdmin(board).GetStatus(request, cast("Any", None))
+    await AdminService(board).GetStatus(request, cast("Any", None))
     assert heard == [claim]
