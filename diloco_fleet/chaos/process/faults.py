@@ -19,7 +19,7 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.files import storage_errors, write_atomically
 from decoupled_diloco.processes import descendants, parent_of
 from decoupled_diloco.storage.snapshots import MANIFEST
-from decoupled_diloco.storage.store_format import RUN_FILE
+from decoupled_diloco.storage.store_format import LOG_FOLDER, RUN_FILE
 from diloco_fleet.chaos import pidfd
 from diloco_fleet.chaos.conductor import Arm, Begin
 from diloco_fleet.chaos.network.proxy import ProxiedLink
@@ -282,7 +282,7 @@ def damage(store: Path) -> None:
         DilocoError: STORAGE_FAILED, DISK_FULL.
     """
     written_at = {store / RUN_FILE: 0.0}
-    for path in (*store.glob("group-*/*/*.safetensors"), *store.glob("*.checkpoint")):
+    for path in (*store.glob(f"group-*/{LOG_FOLDER}/*.checkpoint"), *store.glob("*.checkpoint")):
         with suppress(FileNotFoundError):  # The store removes old ones.
             written_at[path] = path.stat().st_mtime
     victim = max(written_at, key=written_at.__getitem__)

@@ -12,7 +12,7 @@ from synchronizer_server.node.restore import complete_snapshots
 
 
 @pytest.mark.parametrize(
-    "name", ["run.json", "shard-0-of-2.checkpoint", "group-000/term-1/fragment.safetensors"]
+    "name", ["run.json", "shard-0-of-2.checkpoint", "group-000/log/shard-0-of-1.checkpoint"]
 )
 def test_damage_flips_one_bit_and_spares_a_snapshot_that_links_to_the_file(tmp_path, name):
     (file := tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
