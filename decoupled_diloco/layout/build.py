@@ -16,7 +16,7 @@ import contextlib
 import hashlib
 import json
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Final, Protocol
 
 from decoupled_diloco.errors import UsageError
@@ -56,11 +56,8 @@ class Layout:
     fragments: tuple[Fragment, ...]
     strategy: Strategy
     fingerprint: str = ""
-    _by_name: dict[str, TensorSpec] = field(init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
-        by_name = {spec.name: spec for spec in self.tensors}
-        object.__setattr__(self, "_by_name", by_name)
         if not self.fingerprint:
             fingerprint = _fingerprint(self.tensors, self.strategy, len(self.fragments))
             object.__setattr__(self, "fingerprint", fingerprint)
@@ -74,10 +71,6 @@ class Layout:
     def num_parameters(self) -> int:
         """Number of trainable elements, tied tensors counted once."""
         return sum(spec.num_elements for spec in self.tensors)
-
-    def tensor(self, name: str) -> TensorSpec:
-        """Returns the tensor with this name (not an alias); ``KeyError`` where there is none."""
-        return self._by_name[name]
 
 
 def build_layout(

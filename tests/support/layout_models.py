@@ -54,3 +54,8 @@ def build(tensors: list[TensorSpec], strategy: Strategy, num_fragments: int) -> 
     """The layout with overlap 0, where the settings allow one at all."""
     assume(num_fragments >= len({t.role for t in tensors}))
     return build_layout(tensors, strategy=strategy, num_fragments=num_fragments, overlap=0)
+
+
+def spec_in(layout: Layout, name: str) -> TensorSpec:
+    """Returns the tensor with this name, which must not be an alias."""
+    return {spec.name: spec for spec in layout.tensors}[name]

@@ -180,7 +180,7 @@ def test_an_embedding_is_a_lookup_table_unless_it_is_tied():
 def test_the_boxes_of_flax_add_nothing_to_a_name():
     boxed = {k: linen.Partitioned(jnp.ones((2, 3)), (None, None)) for k in ("bias", "kernel")}
     for params in (boxed, nnx.state(nnx.Linear(2, 3, rngs=nnx.Rngs(0)), nnx.Param)):
-        assert lay_out(params).tensor("kernel").shape == (3, 2)
+        assert {x.name: x.shape for x in lay_out(params).tensors}["kernel"] == (3, 2)
         with create_learner(params, axes=None) as learner:
             train(learner, create_step(), 4)
             assert jax.tree.structure(learner.params) == jax.tree.structure(params)

@@ -22,7 +22,7 @@ from decoupled_diloco.layout import (
     build_layout,
     first_difference,
 )
-from tests.support.layout_models import any_strategy, build, models, spec, transformer
+from tests.support.layout_models import any_strategy, build, models, spec, spec_in, transformer
 
 
 def elements_of(piece: Piece, whole: tuple[int, ...]) -> list[tuple[str, tuple[int, ...]]]:
@@ -42,7 +42,7 @@ def test_every_element_lies_in_exactly_one_fragment(tensors, strategy, num_fragm
         element
         for fragment in layout.fragments
         for piece in fragment.pieces
-        for element in elements_of(piece, layout.tensor(piece.tensor).shape)
+        for element in elements_of(piece, spec_in(layout, piece.tensor).shape)
     ]
     expected = {
         (t.name, index) for t in tensors for index in itertools.product(*map(range, t.shape))
@@ -60,7 +60,7 @@ def test_fragments_are_numbered_not_empty_and_of_one_role(tensors, strategy, num
     assert layout.num_fragments <= num_fragments
     for fragment in layout.fragments:
         assert fragment.pieces
-        assert {layout.tensor(p.tensor).role for p in fragment.pieces} == {fragment.role}
+        assert {spec_in(layout, p.tensor).role for p in fragment.pieces} == {fragment.role}
     roles = [f.role for f in layout.fragments]
     num_embedding = roles.count(Role.EMBEDDING)
     assert roles[:num_embedding] == [Role.EMBEDDING] * num_embedding, "embedding first"
@@ -94,9 +94,9 @@ def test_a_tied_tensor_counts_once_and_is_found_by_its_own_name_only():
     layout = build_layout(transformer(), strategy=Strategy.BALANCED, num_fragments=5, overlap=2)
     assert layout.fragments[0].num_elements == 50 * 4
     assert layout.num_parameters == 50 * 4 + 6 * (48 + 64 + 4) + 4
-    assert layout.tensor("wte.weight").aliases == ("head.weight",)
+    assert spec_in(layout, "wte.weight").aliases == ("head.weight",)
     with pytest.raises(KeyError):
-        layout.tensor("head.weight")
+        spec_in(layout, "head.weight")
 
 
 @pytest.mark.parametrize(

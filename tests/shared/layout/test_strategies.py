@@ -10,13 +10,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from decoupled_diloco.layout import Fragment, Layout, Piece, Role, Strategy, build_layout
-from tests.support.layout_models import build, models, spec
+from tests.support.layout_models import build, models, spec, spec_in
 
 
 def body_loads(layout: Layout) -> list[int]:
     """Bytes of each body fragment, in the tensors' own dtypes."""
     return [
-        sum(layout.tensor(p.tensor).num_bytes for p in f.pieces)
+        sum(spec_in(layout, p.tensor).num_bytes for p in f.pieces)
         for f in layout.fragments
         if f.role is Role.BODY
     ]
