@@ -1,4 +1,4 @@
-"""Named points in the protocol at which a test can kill, stop or delay a process.
+"""Named points in the protocol at which a test can kill or stop a process.
 
 Without the variable ``DILOCO_FAULTS``, `reach` costs one comparison. The variable holds a JSON
 script (see `Faults.parse`). When the process reaches a scripted point, it appends a line to the
@@ -23,7 +23,9 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Any, Final
 
-from decoupled_diloco.errors import EXIT_INTERNAL, Reason, UsageError
+import msgspec
+
+from decoupled_diloco.errors import Reason, UsageError
 
 VARIABLE: Final = "DILOCO_FAULTS"
 """Environment variable that holds the fault script. It is not a setting and is unset by default."""
@@ -75,10 +77,6 @@ class FaultAction(StrEnum):
     """Dies at once, as by ``kill -9``."""
     STOP = "stop"
     """Stops with SIGSTOP until it receives SIGCONT."""
-    EXIT = "exit"
-    """Exits with ``EXIT_INTERNAL``, without cleaning up."""
-    HANG = "hang"
-    """Blocks the calling thread for ``hang_s`` seconds."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -91,7 +89,6 @@ class Fault:
         action: the action to perform.
         nth: the visit to the point on which the fault fires, from 1, counted per process run.
         process: pattern of the name of the process (``learner-*``); empty for any.
-        hang_s: how long `FaultAction.HANG` takes, seconds.
         after: file that must exist before visits count; None counts from the start. If the file is
             not empty, the process name must also match the pattern in it.
     """
@@ -101,7 +98,6 @@ class Fault:
     action: FaultAction
     nth: int = 1
     process: str = ""
-    hang_s: float = 0.0
     after: Path | None = None
 
     def counts_for(self, process: str) -> bool:
@@ -116,14 +112,7 @@ class Fault:
 
 
 def _act(fault: Fault) -> None:
-    if fault.action is FaultAction.KILL:
-        os.kill(os.getpid(), signal.SIGKILL)
-    elif fault.action is FaultAction.STOP:
-        os.kill(os.getpid(), signal.SIGSTOP)
-    elif fault.action is FaultAction.EXIT:
-        os._exit(EXIT_INTERNAL)
-    else:
-        time.sleep(fault.hang_s)
+    os.kill(os.getpid(), signal.SIGKILL if fault.action is FaultAction.KILL else signal.SIGSTOP)
 
 
 @dataclass(slots=True, kw_only=True)
@@ -157,17 +146,8 @@ class Faults:
             UsageError: CONFIG_INVALID if the text is not a valid script.
         """
         try:
-            values = json.loads(text)
-            faults = [_fault_from(entry) for entry in values["faults"]]
-            clock, disks = values.get("clock"), values.get("disks")
-            return cls(
-                log=Path(values["log"]),
-                process=str(values.get("process", "")),
-                faults=faults,
-                clock=None if clock is None else Path(clock),
-                disks=None if disks is None else Path(disks),
-            )
-        except (ValueError, TypeError, KeyError, AttributeError, RecursionError) as error:
+            return msgspec.convert(json.loads(text), cls, dec_hook=lambda _, path: Path(path))
+        except (msgspec.ValidationError, ValueError, RecursionError) as error:
             raise UsageError(
                 Reason.CONFIG_INVALID,
                 f"{VARIABLE} is not a valid fault script ({error}); unset it outside tests",
@@ -229,19 +209,6 @@ class Faults:
             log.write(json.dumps(entry).encode() + b"\n")
             log.flush()
             return True
-
-
-def _fault_from(values: Mapping[str, Any]) -> Fault:
-    after = values.get("after")
-    return Fault(
-        name=str(values["name"]),
-        point=FaultPoint(values["point"]),
-        action=FaultAction(values["action"]),
-        nth=int(values.get("nth", 1)),
-        process=str(values.get("process", "")),
-        hang_s=float(values.get("hang_s", 0.0)),
-        after=None if after is None else Path(after),
-    )
 
 
 def for_process(text: str, process: str) -> str:

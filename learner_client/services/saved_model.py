@@ -15,6 +15,8 @@ from enum import Enum, StrEnum, auto
 from pathlib import Path
 from typing import Final, Self
 
+import msgspec
+
 from decoupled_diloco.errors import DilocoError
 from decoupled_diloco.files import storage_errors, write_file
 
@@ -76,17 +78,8 @@ class SavedModel:
     def read(cls, path: Path) -> Self | None:
         """Returns the record in a file; None if it cannot be read."""
         try:
-            values = json.loads(path.read_bytes())
-            return cls(
-                learner_id=str(values["learner_id"]),
-                finality=Finality(values["finality"]),
-                term=int(values["term"]),
-                global_step=int(values["global_step"]),
-                folders={name: float(x) for name, x in values["folders"].items()},
-                marked_beside=list(values.get("marked_beside", ())),
-                marked_twice=list(values.get("marked_twice", ())),
-            )
-        except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
+            return msgspec.convert(json.loads(path.read_bytes()), cls)
+        except (OSError, ValueError, msgspec.ValidationError) as error:
             _LOG.warning("%s cannot be read: %r", path, error)
             return None
 

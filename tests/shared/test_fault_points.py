@@ -14,7 +14,7 @@ import pytest
 
 from decoupled_diloco import fault_points
 from decoupled_diloco.config.loading import check_environ
-from decoupled_diloco.errors import EXIT_INTERNAL, Reason, UsageError
+from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.fault_points import (
     VARIABLE,
     Fault,
@@ -58,8 +58,8 @@ def test_without_the_variable_no_point_does_anything(tmp_path: Path) -> None:
 
 def test_a_script_survives_the_way_through_the_environment(tmp_path: Path) -> None:
     fault = Fault(
-        name="a", point=FaultPoint.MID_PUSH, action=FaultAction.HANG, nth=3, process="learner-*",
-        hang_s=0.5, after=tmp_path / "go",
+        name="a", point=FaultPoint.MID_PUSH, action=FaultAction.STOP, nth=3, process="learner-*",
+        after=tmp_path / "go",
     )  # fmt: skip
     again = Faults.parse(for_process(script(tmp_path, fault, KILL).to_text(), "learner-1"))
     assert list(again.faults) == [fault, KILL]
@@ -112,24 +112,18 @@ def test_a_file_arms_a_fault_and_may_name_the_process(tmp_path: Path) -> None:
     assert done == ["f"]
 
 
-@pytest.mark.parametrize(
-    ("action", "code"),
-    [(FaultAction.KILL, -signal.SIGKILL), (FaultAction.EXIT, EXIT_INTERNAL), (FaultAction.HANG, 0)],
-)
-def test_a_process_does_what_its_environment_says(
-    tmp_path: Path, action: FaultAction, code: int
-) -> None:
+def test_a_process_does_what_its_environment_says(tmp_path: Path) -> None:
     program = (
         "import os\nfrom decoupled_diloco import fault_points as f\nf.arm(os.environ)\n"
         "f.reach(f.FaultPoint.BEFORE_PERSIST)\nprint('went on')"
     )
-    fault = Fault(name="f", point=FaultPoint.BEFORE_PERSIST, action=action, hang_s=0.01)
+    fault = Fault(name="f", point=FaultPoint.BEFORE_PERSIST, action=FaultAction.KILL)
     environ = {**os.environ, VARIABLE: script(tmp_path, fault).to_text()}
     done = subprocess.run(
         [sys.executable, "-c", program], env=environ, capture_output=True, text=True, check=False
     )
-    assert done.returncode == code, done.stderr
-    assert ("went on" in done.stdout) is (code == 0)
+    assert done.returncode == -signal.SIGKILL, done.stderr
+    assert "went on" not in done.stdout
     assert hits(tmp_path) == ["f"]
 
 

@@ -37,12 +37,11 @@ class FaultScript:
         *,
         process: str = "",
         nth: int = 1,
-        hang_s: float = 0.0,
     ) -> Fault:
         """Adds a fault; before the fleet is started."""
         name = f"{len(self._faults):02}-{point}-{action}"
         fault = Fault(
-            name=name, point=point, action=action, nth=nth, process=process, hang_s=hang_s,
+            name=name, point=point, action=action, nth=nth, process=process,
             after=self._folder / f"arm-{name}",
         )  # fmt: skip
         self._faults.append(fault)
