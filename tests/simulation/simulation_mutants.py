@@ -182,7 +182,8 @@ them the first `MOST_SEEDS` seeds; this script prints what to enter here.
 """
 
 SERVER = "synchronizer_server"
-CORE, MEMBERSHIP = f"{SERVER}.core", f"{SERVER}.membership"
+CORE = f"{SERVER}.core"
+MEMBERSHIP = "tests.simulation.harness.memory_membership"
 LOGS, MERGER = f"{SERVER}.store.range_log", f"{SERVER}.fragments.merger"
 DISK = f"{SERVER}.store.disk"
 ELECTION, MEMORY_LEASE = f"{CORE}.election", "tests.simulation.harness.memory_lease"
@@ -317,7 +318,7 @@ UNSHARDED_MUTANTS = (
            "            and round_ is self.state.rounds[0]\n", ""),
     Mutant("an_incarnation_is_granted_twice", f"{CORE}.roster",
            "return Incarnation(term, 1 + max(number, ", "return Incarnation(term, max(1, number, "),
-    Mutant("a_late_grant_creates_an_unused_incarnation", f"{MEMBERSHIP}.memory",
+    Mutant("a_late_grant_creates_an_unused_incarnation", MEMBERSHIP,
            "known.number >= proposed.number and known != proposed:",
            "not (proposed := proposed._replace(number=max(known.number + 1, proposed.number))):",
            also=((f"{SERVER}.leader.joining",

@@ -16,9 +16,9 @@ from decoupled_diloco.errors import DilocoError, Reason
 from synchronizer_server.membership.lease_base import NotReplicatedError
 from tests.simulation.harness.loop import Process, ProcessLoop, complete
 from tests.simulation.harness.memory_lease import MemoryLease, MemoryLeaseServer
+from tests.simulation.harness.memory_membership import MemoryMembership
 from tests.simulation.harness.network import Network
 from tests.simulation.harness.redis_replicas import Primary, Snapshot, restore, snapshot_of
-from tests.support.synchronizer.memory_membership import MemoryMembership
 
 _Command = Callable[[MemoryLeaseServer], Coroutine[Any, Any, object]]
 

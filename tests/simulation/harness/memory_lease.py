@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from decoupled_diloco.rpc.claims import Claim
 from synchronizer_server.membership.lease_base import LeaseView
-from tests.support.synchronizer.memory_membership import MembershipData
+from tests.simulation.harness.memory_membership import MembershipData
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

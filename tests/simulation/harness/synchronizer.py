@@ -38,10 +38,10 @@ from tests.simulation.harness.environment import Environment, observe
 from tests.simulation.harness.lease_store import LeaseStoreClient
 from tests.simulation.harness.machine import Machine, SimulatedRunner
 from tests.simulation.harness.memory_lease import MemoryLease
+from tests.simulation.harness.memory_membership import MemoryMembership
 from tests.simulation.harness.rpc import CALLER, Server
 from tests.simulation.harness.shard import SimulatedShard
 from tests.simulation.harness.store import SimulatedIdentity, SimulatedStore, StoreDisk
-from tests.support.synchronizer.memory_membership import MemoryMembership
 
 _KEY: Final = b"the key of the simulated synchronizers"
 _SERVER_SETTINGS: Final = ServerSettings()

@@ -36,8 +36,8 @@ from synchronizer_server.service.admin import AdminService
 from synchronizer_server.service.probe import ProbeService
 from synchronizer_server.service.switchboard import Leading, Switchboard, add_misdirected
 from synchronizer_server.service.synchronizer import SynchronizerService
+from tests.simulation.harness.memory_membership import MemoryMembership
 from tests.support.run_settings import run_settings
-from tests.support.synchronizer.memory_membership import MemoryMembership
 from tests.support.synchronizer.store_in_memory import StoreInMemory
 from tests.support.synchronizer.vectors import vector_for
 

@@ -18,7 +18,7 @@ from synchronizer_server.membership.redis import RedisMembership
 from synchronizer_server.membership.redis_client import RedisClient
 from synchronizer_server.membership.redis_lease import RedisLease
 from tests.simulation.harness.memory_lease import MemoryLease, MemoryLeaseServer
-from tests.support.synchronizer.memory_membership import MemoryMembership
+from tests.simulation.harness.memory_membership import MemoryMembership
 from tests.support.synchronizer.redis_server import RedisServer
 
 RUNS = itertools.count()

@@ -24,10 +24,10 @@ from synchronizer_server.settings import ServerSettings
 from synchronizer_server.store.identity import StoreIdentity
 from synchronizer_server.tape.recording import TapeOptions
 from tests.simulation.harness.memory_lease import MemoryLease, MemoryLeaseServer
+from tests.simulation.harness.memory_membership import MemoryMembership
 from tests.support.scripted.environment import virtual
 from tests.support.synchronizer.fake_learner import make_settings
 from tests.support.synchronizer.inline_runner import InlineRunner
-from tests.support.synchronizer.memory_membership import MemoryMembership
 from tests.support.synchronizer.store_in_memory import StoreInMemory
 
 KEY = b"a key of sixteen bytes"

@@ -19,9 +19,9 @@ from synchronizer_server.http.metrics import Metrics, ProcessView
 from synchronizer_server.leader.heartbeats import run_heartbeats
 from synchronizer_server.rpc.refusals import Refusals
 from synchronizer_server.stats import metric_table
+from tests.simulation.harness.memory_membership import MemoryMembership
 from tests.support.synchronizer.fake_learner import REFUSED, make_settings, serving
 from tests.support.synchronizer.fake_watcher import FakeWatcher
-from tests.support.synchronizer.memory_membership import MemoryMembership
 from tests.support.synchronizer.scrapes import ALONE, Scrape, scraped
 from tests.support.synchronizer.store_in_memory import StoreInMemory
 from tests.support.synchronizer.vectors import vector_for

@@ -13,10 +13,10 @@ from decoupled_diloco.v1 import admin_pb2
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.leader.heartbeats import beat, run_heartbeats
 from tests.simulation.harness.memory_lease import MemoryLease, MemoryLeaseServer
+from tests.simulation.harness.memory_membership import MemoryMembership
 from tests.support.synchronizer.fake_learner import PATIENCE_S, make_settings, serving
 from tests.support.synchronizer.lease_stores import InMemoryBackend, claim_of, members_of, take
 from tests.support.synchronizer.lossy_link import LossyLink, Reachability
-from tests.support.synchronizer.memory_membership import MemoryMembership
 
 pytestmark = pytest.mark.asyncio
 

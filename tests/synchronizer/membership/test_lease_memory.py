@@ -7,6 +7,7 @@ import pytest
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.values.versions import Incarnation
 from tests.simulation.harness.memory_lease import MemoryLease, MemoryLeaseServer
+from tests.simulation.harness.memory_membership import MemoryMembership
 from tests.support.synchronizer.lease_stores import (
     InMemoryBackend,
     claim_of,
@@ -15,7 +16,6 @@ from tests.support.synchronizer.lease_stores import (
     take,
 )
 from tests.support.synchronizer.lossy_link import LossyLink, Reachability
-from tests.support.synchronizer.memory_membership import MemoryMembership
 
 pytestmark = pytest.mark.asyncio
 BACKEND = InMemoryBackend()

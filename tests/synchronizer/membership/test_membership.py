@@ -13,6 +13,7 @@ from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.membership.base import Membership, MembershipState
 from synchronizer_server.membership.redis_client import MAX_TERM
+from tests.simulation.harness.memory_membership import MemoryMembership
 from tests.support.messages import raises
 from tests.support.synchronizer.lease_stores import (
     LeaseStoreFixture,
@@ -22,7 +23,6 @@ from tests.support.synchronizer.lease_stores import (
     prolong,
     take,
 )
-from tests.support.synchronizer.memory_membership import MemoryMembership
 from tests.support.synchronizer.redis_server import RedisServer, running_redis
 
 ONE = Incarnation(1, 1)

@@ -19,6 +19,7 @@ from synchronizer_server.fragments.commits import Committer
 from synchronizer_server.membership.base import MembershipState
 from synchronizer_server.store import DiskStore
 from synchronizer_server.store.envelope import encode_run
+from tests.simulation.harness.memory_membership import MemoryMembership
 from tests.support.messages import log_lines
 from tests.support.outer_optimizers import outer_settings
 from tests.support.synchronizer.fake_learner import (
@@ -31,7 +32,6 @@ from tests.support.synchronizer.fake_learner import (
     serving,
 )
 from tests.support.synchronizer.fake_watcher import FakeWatcher
-from tests.support.synchronizer.memory_membership import MemoryMembership
 from tests.support.synchronizer.store_in_memory import StoreInMemory
 
 pytestmark = pytest.mark.asyncio

@@ -15,6 +15,7 @@ from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.leader.heartbeats import beat
+from tests.simulation.harness.memory_membership import MemoryMembership
 from tests.support.messages import log_lines
 from tests.support.synchronizer.fake_learner import (
     REFUSED,
@@ -25,7 +26,6 @@ from tests.support.synchronizer.fake_learner import (
     serving,
 )
 from tests.support.synchronizer.lease_stores import members_of
-from tests.support.synchronizer.memory_membership import MemoryMembership
 
 pytestmark = pytest.mark.asyncio
 

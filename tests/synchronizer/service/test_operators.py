@@ -14,6 +14,7 @@ from decoupled_diloco.rpc.wire import held_to
 from decoupled_diloco.v1 import admin_pb2 as pb
 from decoupled_diloco.v1 import synchronizer_pb2
 from synchronizer_server.core import events as ev
+from tests.simulation.harness.memory_membership import MemoryMembership
 from tests.support.messages import mentions, numbers
 from tests.support.synchronizer.fake_learner import (
     PATIENCE_S,
@@ -23,7 +24,6 @@ from tests.support.synchronizer.fake_learner import (
     refusal,
     serving,
 )
-from tests.support.synchronizer.memory_membership import MemoryMembership
 from tests.support.synchronizer.store_in_memory import StoreInMemory
 
 pytestmark = pytest.mark.asyncio
