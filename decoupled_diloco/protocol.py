@@ -10,7 +10,7 @@ Changes by version:
 - 2: releases 0.2.0 to 0.8.0, of which only the last is spoken to; see `compat.wire`. Versions are
   negotiated (Join, GetRun, Replicate), and payloads are checked by XXH3-128.
 - 3: no capability flag is read. A leader sends all settings to its standbys, and one of version 2
-  ignores those that it does not know.
+  ignores those that it does not know. It sends the departed learners only when they change.
 """
 
 from __future__ import annotations
@@ -25,6 +25,9 @@ PROTOCOL_VERSION: Final = 3
 
 FIRST_WITH_MEETINGS: Final = 3
 """The first protocol version whose leader lets a learner rest."""
+
+FIRST_WITH_DEPARTED: Final = 3
+"""The first protocol version whose standby takes a record's departed learners apart from it."""
 
 TIMEOUTS_BETWEEN_PROBES: Final = 3
 """The most lease timeouts for which a learner without updates waits to look for another leader.

@@ -61,6 +61,7 @@ class StoredRound(Generic[R]):
         forced: whether it and the files of its versions were fsynced before the commit.
         num_shards: the number of shards that hold the fragments; 1 if the synchronizer does.
         named_files: by fragment, in a record from before the common log; otherwise empty.
+        departed: the digest of the file with the learners that ``record`` lacks; empty if none.
     """
 
     record: R
@@ -68,6 +69,7 @@ class StoredRound(Generic[R]):
     forced: bool
     num_shards: int = 1
     named_files: tuple[NamedFiles, ...] = ()
+    departed: str = ""
 
     @classmethod
     def decode(cls, data: bytes, parse_record: Callable[[Any], R]) -> Self:
@@ -90,11 +92,15 @@ class StoredRound(Generic[R]):
             forced=file.forced,
             num_shards=file.num_shards,
             named_files=file.files,
+            departed=file.departed,
         )
 
 
 class _RecordFile(msgspec.Struct, forbid_unknown_fields=True):
-    """Formats 1 and 2 have ``files``, and formats 3 to 5 have ``num_shards``."""
+    """Formats 1 and 2 have ``files``, and formats 3 to 5 have ``num_shards``.
+
+    Only format 5 may have ``departed``, and only in a store: a snapshot's record is whole.
+    """
 
     format: int
     record: Any
@@ -102,6 +108,7 @@ class _RecordFile(msgspec.Struct, forbid_unknown_fields=True):
     forced: bool
     num_shards: Annotated[int, msgspec.Meta(ge=1, le=MAX_SHARDS)] = 1
     files: tuple[NamedFiles, ...] = ()
+    departed: Annotated[str, msgspec.Meta(pattern=r"^([0-9a-f]{64})?\Z")] = ""
 
 
 def require_keys(content: dict[str, Any], keys: set[str]) -> dict[str, Any]:

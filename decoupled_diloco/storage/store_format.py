@@ -42,6 +42,7 @@ SHARDS_FOLDER: Final = "shards"
 
 TERM_NAME: Final = re.compile(r"term-(\d{8,18})")
 RECORD_NAME: Final = re.compile(r"round-(\d{10,18})\.json")
+DEPARTED_NAME: Final = re.compile(r"departed-[0-9a-f]{64}\.json")
 
 _CHECKSUM: Final = "checksum"
 
@@ -59,6 +60,11 @@ def term_name(term: int) -> str:
 def record_name(global_step: int) -> str:
     """Name of the file of a round record."""
     return f"round-{global_step:010d}.json"
+
+
+def departed_name(digest: str) -> str:
+    """Name of the file of a term's departed learners, given the SHA-256 of its content."""
+    return f"departed-{digest}.json"
 
 
 def seal(content: Mapping[str, object]) -> bytes:

@@ -51,6 +51,9 @@ MAX_MARKS: Final = 100
 _ALWAYS_KEPT: Final = frozenset({"start", "restart", "exit", "fault"})
 """Marks that a report counts or needs for the lineage. They come only with faults."""
 
+_RARE_PARTS: Final = ("named_data", "departed")
+"""Parts that only some accounts have. A report needs the last one of each term."""
+
 
 @dataclass(slots=True, kw_only=True)
 class Summary:
@@ -131,12 +134,16 @@ class Summary:
         seen: Counter[tuple[str, str]] = Counter()
         kept = []
         candidates = [*self.marks, *(x for x in marks if x.kind != "wait")]
-        # Each leader counts its own faults in named sources, so a report needs its last sums.
-        last_sums = {str(x.values.get("term")): x for x in candidates if "named_data" in x.values}
+        last = {
+            (part, str(x.values.get("term"))): x
+            for x in candidates
+            for part in _RARE_PARTS
+            if part in x.values
+        }
+        needed = set(map(id, last.values()))
         for mark in reversed(candidates):
-            has_last_sums = last_sums.get(str(mark.values.get("term"))) is mark
             seen[key := (mark.kind, str(mark.values.get("reason")))] += 1
-            if mark.kind in _ALWAYS_KEPT or has_last_sums or seen[key] <= MAX_MARKS:
+            if mark.kind in _ALWAYS_KEPT or id(mark) in needed or seen[key] <= MAX_MARKS:
                 kept.append(mark)
             else:
                 self.num_omitted[mark.kind] += 1

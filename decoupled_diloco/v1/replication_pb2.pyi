@@ -436,6 +436,7 @@ class ReplicateRecord(_message.Message):
     RECORD_JSON_FIELD_NUMBER: _builtins.int
     NUM_TENSORS_FIELD_NUMBER: _builtins.int
     IS_COMPACT_FIELD_NUMBER: _builtins.int
+    DEPARTED_JSON_FIELD_NUMBER: _builtins.int
     group: _builtins.int
     """Group that owns the fragment."""
     global_step: _builtins.int
@@ -446,6 +447,11 @@ class ReplicateRecord(_message.Message):
     """Tensors that follow."""
     is_compact: _builtins.bool
     """Read only by release 0.8.0."""
+    departed_json: _builtins.str
+    """From protocol 3 on, record_json may lack the learners that have departed, and this has their
+    table as JSON. It is absent while the table is that of the stream's previous record, and empty
+    if record_json lacks no learner.
+    """
     @_builtins.property
     def claim(self) -> _types_pb2.LeadershipClaim:
         """Claim under which it was committed."""
@@ -459,12 +465,15 @@ class ReplicateRecord(_message.Message):
         record_json: _builtins.str = ...,
         num_tensors: _builtins.int = ...,
         is_compact: _builtins.bool = ...,
+        departed_json: _builtins.str | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_departed_json", b"_departed_json", "claim", b"claim", "departed_json", b"departed_json"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim", "global_step", b"global_step", "group", b"group", "is_compact", b"is_compact", "num_tensors", b"num_tensors", "record_json", b"record_json"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_departed_json", b"_departed_json", "claim", b"claim", "departed_json", b"departed_json", "global_step", b"global_step", "group", b"group", "is_compact", b"is_compact", "num_tensors", b"num_tensors", "record_json", b"record_json"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__departed_json: _TypeAlias = _typing.Literal["departed_json"]  # noqa: Y015
+    _WhichOneofArgType__departed_json: _TypeAlias = _typing.Literal["_departed_json", b"_departed_json"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__departed_json) -> _WhichOneofReturnType__departed_json | None: ...
 
 Global___ReplicateRecord: _TypeAlias = ReplicateRecord  # noqa: Y015
 

@@ -414,8 +414,10 @@ def compute_report(
 def _work_fields(
     metrics: RunMetrics, rounds: Sequence[RoundBlock], num_stepped: int, num_fragments: int
 ) -> dict[str, Any]:
-    accounts = metrics.accounts("learners", dict[str, Work])
-    account = accounts[-1] if accounts else {}  # The newest covers the whole run.
+    account: dict[str, Work] = {}
+    for part in ("departed", "learners"):  # Together, the newest of each cover the whole run.
+        for newest in metrics.accounts(part, dict[str, Work])[-1:]:
+            account |= newest
     settled = {name: work for name, work in sorted(account.items()) if work.settled}
     if account:
         tokens = _token_counts(account, num_fragments)

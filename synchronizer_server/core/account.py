@@ -12,7 +12,7 @@ Each round *settles* the learners' work on its fragment, which means that it ass
 Later work is pending, and so is the recent work that a learner keeps when a round leaves it out.
  The account needs only step reports and push headers. Learners send both to
 the leader, even if their tensors go to shards or a relay. A report costs constant time, and a round
-costs constant time per learner.
+costs constant time per learner that has not departed.
 """
 
 from __future__ import annotations
@@ -118,6 +118,7 @@ class Account:
 
     def __init__(self, pace: Pace, roster: Roster, restored_term: int = 0) -> None:
         self.num_trained = 0
+        self._num_merged = 0
         self._pace = pace
         self._roster = roster
         self.restored_term = restored_term
@@ -134,7 +135,12 @@ class Account:
     @property
     def num_merged(self) -> int:
         """Tokens merged from all learners; each counts once per fragment."""
-        return _countable(sum(x.merged for x in self._learners.values()))
+        return _countable(self._num_merged)
+
+    def is_settled(self, learner_id: str) -> bool:
+        """Whether none of a learner's work is pending."""
+        own = self._learners[learner_id]
+        return own.settled == self._pace.num_fragments * own.trained
 
     def on_joined(self, event: LearnerJoined) -> None:
         """Registers a new incarnation. The next rounds settle its predecessor's pending work."""
@@ -174,15 +180,17 @@ class Account:
         lengths = [max(x.num_steps // round_.num_syncs[name], 1) for name, x in pushes.items()]
         usual_steps = statistics.median_high(lengths or [1])
         has_leases = self._pace.settings.data_mode == "leases"
-        for learner_id, own in self._learners.items():
+        for learner_id in pushes:
+            self._roster.recall(learner_id)
+        for learner in self._roster.recent():
+            learner_id = learner.learner_id
+            own = self._learners[learner_id]
             if (push := pushes.get(learner_id)) is not None:
                 self._credit(own, push, round_, usual_steps)
                 if has_leases and (own.covered_since or push.incarnation) <= push.incarnation:
                     start = push.local_step - push.num_steps
                     own.coverage.on_merged(round_.fragment, start, push.local_step)
                 continue
-            learner = self._roster.find(learner_id)
-            assert learner is not None, "the roster forgets no learner"
             is_kept = not is_harmful(learner_id) and self._keeps_work(learner, round_)
             # Old work may never arrive. If it does, its push corrects the count.
             num_fresh = int(FRESH_SYNCS * own.tokens_per_sync) if is_kept and learner.live else 0
@@ -219,6 +227,7 @@ class Account:
             num_lost = 0  # The gap is only an estimation error, which the next round corrects.
         own.pushed_steps[fragment] = push.local_step
         own.merged = _countable(own.merged + push.num_tokens)
+        self._num_merged += push.num_tokens
         own.overwritten = _countable(own.overwritten + min(num_lost, num_ordinary))
         # An outage or a slow link lengthens all pushes alike, and so leaves this figure as it is.
         num_steps = usual_steps * round_.num_syncs[push.learner_id]
@@ -254,6 +263,7 @@ class Account:
             if mark.has_reached:
                 own.coverage.add_interval(before.local_step, mark.local_step)
         self.num_trained = _countable(self.num_trained + trained)
+        self._num_merged += merged
         # A record stores only the total of the pending work. Spread it so that the fragments that
         # were merged longest ago get the most.
         num_left = max(num_fragments * trained - merged - record.overwritten - record.discarded, 0)

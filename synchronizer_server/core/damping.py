@@ -13,8 +13,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Final
 
+from synchronizer_server.core.departures import sizes_of
 from synchronizer_server.core.records import ContributionRecord
-from synchronizer_server.core.roster import LearnerState
 from synchronizer_server.core.rounds import Round
 from synchronizer_server.core.state import CoreState
 
@@ -107,15 +107,8 @@ class Damper:
         num_vacant = state.settings.num_learners - len(live)
         if num_vacant <= 0:
             return 1.0
-        # Learners that were drained or never contributed do not count as absent. The round record
-        # stores both facts, so they survive a restart.
-        sizes = {
-            x.learner_id: max(own.tokens_per_sync, 1.0)
-            for x in state.roster
-            if x.state is not LearnerState.DRAINED
-            and (own := state.account.of(x.learner_id)).merged
-        }
-        absent = [size for name, size in sizes.items() if name not in live]
+        sizes = sizes_of(state.roster.recent(), state.account)
+        absent = [*state.departed.sizes, *(x for name, x in sizes.items() if name not in live)]
         if not absent:
             return 1.0
         present = [size for name, size in sizes.items() if name in live] or absent

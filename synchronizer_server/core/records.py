@@ -6,14 +6,20 @@ counters, shards and data leases that a restart needs. It holds no tensors and n
 
 from __future__ import annotations
 
+import hashlib
+from collections import ChainMap
 from collections.abc import Mapping
-from dataclasses import dataclass, field
-from typing import NamedTuple
+from dataclasses import dataclass, field, replace
+from functools import cached_property
+from typing import NamedTuple, TypeVar
 
+from decoupled_diloco.values.canonical import canonical_json
 from decoupled_diloco.values.frequent import frequent
 from decoupled_diloco.values.versions import Incarnation, Version
 from synchronizer_server.core.data.records import DataRecord, MarkRecord
+from synchronizer_server.core.strict_json import form_of
 
+T = TypeVar("T")
 LossRows = tuple[tuple[int, int, float | None, int], ...]
 
 
@@ -81,6 +87,30 @@ class AccountRecord(NamedTuple):
     marks: tuple[MarkRecord, ...] = ()
 
 
+@dataclass(frozen=True, kw_only=True)
+class LearnerTable:
+    """What a record says of some learners; see `RoundRecord`, and `DataRecord` for ``lost``."""
+
+    incarnations: Mapping[str, Incarnation]
+    shards: Mapping[str, int]
+    local_steps: Mapping[str, int]
+    merged: Mapping[str, int]
+    trained: Mapping[str, int]
+    accounts: Mapping[str, AccountRecord]
+    lost: Mapping[str, Incarnation]
+    drains: tuple[DrainRecord, ...]
+
+    @cached_property
+    def text(self) -> str:
+        """Its canonical JSON."""
+        return canonical_json(form_of(LearnerTable).write(self))
+
+    @cached_property
+    def digest(self) -> str:
+        """The SHA-256 of `text`, in hex."""
+        return hashlib.sha256(self.text.encode()).hexdigest()
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Extensions:
     """The part of a record that a term takes over from its first record, and passes on.
@@ -130,6 +160,8 @@ class RoundRecord:
         drains: learners that operators asked to leave, and that have not joined again since.
         accounts: by learner id. The leader estimates one that is missing.
         extensions: see `Extensions`.
+        parts: the record and the table of which `with_departed` made it, so that a writer can skip
+            a table that it has written before. A changed copy has none, and is written whole.
     """
 
     run_id: str
@@ -153,8 +185,33 @@ class RoundRecord:
     drains: tuple[DrainRecord, ...] = ()
     accounts: Mapping[str, AccountRecord] = field(default_factory=dict)
     extensions: Extensions = field(default_factory=Extensions)
+    parts: tuple[RoundRecord, LearnerTable] | None = field(
+        default=None, init=False, compare=False, repr=False
+    )
+
+    def with_departed(self, table: LearnerTable) -> RoundRecord:
+        """Returns the record with further learners, without visiting them."""
+        if not table.incarnations:
+            return self
+        whole = replace(
+            self,
+            incarnations=_both(self.incarnations, table.incarnations),
+            shards=_both(self.shards, table.shards),
+            local_steps=_both(self.local_steps, table.local_steps),
+            tokens_merged_by_learner=_both(self.tokens_merged_by_learner, table.merged),
+            tokens_processed_by_learner=_both(self.tokens_processed_by_learner, table.trained),
+            accounts=_both(self.accounts, table.accounts),
+            data=replace(self.data, lost=_both(self.data.lost, table.lost)),
+            drains=self.drains + table.drains,
+        )
+        object.__setattr__(whole, "parts", (self, table))
+        return whole
 
     @property
     def has_leased(self) -> bool:
         """Whether the run has leased any data."""
         return len(self.data.sources) > 1 or self.data.sources[0].num_issued > 0
+
+
+def _both(first: Mapping[str, T], second: Mapping[str, T]) -> Mapping[str, T]:
+    return ChainMap(first, second)  # type: ignore[arg-type]  # It is only read.

@@ -24,7 +24,7 @@ from __future__ import annotations
 import bisect
 import dataclasses
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Final
@@ -218,10 +218,16 @@ class Learner:
 
 
 class Roster:
-    """All learners that were ever granted an incarnation, by id."""
+    """All learners that were ever granted an incarnation, by id.
+
+    Attributes:
+        departed: those that rounds do not visit; see `departures`. Each change makes a new tuple.
+    """
 
     def __init__(self) -> None:
+        self.departed: tuple[Learner, ...] = ()
         self._learners: dict[str, Learner] = {}
+        self._recent: dict[str, Learner] = {}
         self._live: list[Learner] | None = None
         self._has_expected = False
         self._taking_part: list[Learner] | None = None
@@ -235,6 +241,20 @@ class Roster:
 
     def __len__(self) -> int:
         return len(self._learners)
+
+    def recent(self) -> Collection[Learner]:
+        """All learners but the departed."""
+        return self._recent.values()
+
+    def depart(self, learners: Sequence[Learner]) -> None:
+        """Counts some recent learners as departed."""
+        self.departed += tuple(self._recent.pop(x.learner_id) for x in learners)
+
+    def recall(self, learner_id: str) -> None:
+        """Counts a known learner as recent. Call it with any change to what a record says of it."""
+        if learner_id not in self._recent:
+            self.departed = tuple(x for x in self.departed if x.learner_id != learner_id)
+            self._recent[learner_id] = self._learners[learner_id]
 
     def find(self, learner_id: str) -> Learner | None:
         """Returns the learner, whatever its incarnation."""
@@ -298,7 +318,7 @@ class Roster:
     def live(self) -> Sequence[Learner]:
         """Live learners, by id."""
         if self._live is None:
-            self._live = sorted((x for x in self if x.live), key=lambda x: x.learner_id)
+            self._live = sorted((x for x in self.recent() if x.live), key=lambda x: x.learner_id)
         return self._live
 
     def taking_part(self) -> Sequence[Learner]:
@@ -314,6 +334,7 @@ class Roster:
 
     def move(self, learner: Learner, state: LearnerState) -> None:
         """Changes a learner's state."""
+        self.recall(learner.learner_id)
         learner.state = state
         self._live = self._taking_part = self._num_around = None
 
@@ -344,7 +365,7 @@ class Roster:
             state = LearnerState.DRAINED
         self._has_expected = self._has_expected or state is LearnerState.EXPECTED
         self._num_around = None
-        self._learners[learner_id] = Learner(
+        self._learners[learner_id] = self._recent[learner_id] = Learner(
             learner_id=learner_id,
             incarnation=incarnation,
             shard=shard,
@@ -373,6 +394,7 @@ class Roster:
             is_new_process=event.previous is None or before is None or not before.local_step,
         )
         if before is not None:
+            self.recall(event.learner_id)
             # A process that was drained while it was cut off must still be told to leave.
             is_same_process = event.previous is not None and event.previous >= before.incarnation
             if before.state is not LearnerState.DRAINED or is_same_process:
@@ -387,7 +409,7 @@ class Roster:
             learner.merged_steps = before.merged_steps
             learner.counters_cut = before.counters_cut
             learner.quarantine = before.quarantine
-        self._learners[event.learner_id] = learner
+        self._learners[event.learner_id] = self._recent[event.learner_id] = learner
         self._taken.pop(event.learner_id, None)
         self._live = self._taking_part = self._num_around = None
         return learner
@@ -408,6 +430,8 @@ class Roster:
         learner.last_seen_at = now
         if event.local_step <= 0 or event.num_steps <= 0:
             return None
+        if not learner.live:
+            self.recall(learner.learner_id)
         if event.local_step > learner.local_step + MOST_STEPS_AHEAD:
             steps = min(event.num_steps, MOST_STEPS_AHEAD)
             event = dataclasses.replace(event, local_step=learner.local_step + steps)
@@ -453,7 +477,8 @@ class Roster:
 
     def expected(self) -> list[Learner]:
         """Learners that were live under the previous leader and have not rejoined yet."""
-        return [x for x in self if x.state is LearnerState.EXPECTED] if self._has_expected else []
+        learners = self.recent() if self._has_expected else ()
+        return [x for x in learners if x.state is LearnerState.EXPECTED]
 
     def _here(self) -> Sequence[Learner]:
         return [*self.live(), *self.expected()] if self._has_expected else self.live()

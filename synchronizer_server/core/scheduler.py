@@ -113,8 +113,10 @@ class Scheduler:
                 lambda learner_id: state.account.of(learner_id).coverage, state.num_fragments
             )
             round_.data_totals = state.data.totals
-            for learner_id, own in state.account.items():
-                own.marks = state.data.mark_records(learner_id, own.coverage)
+            for learner in state.roster.recent():
+                own = state.account.of(learner.learner_id)
+                own.marks = state.data.mark_records(learner.learner_id, own.coverage)
+        state.let_depart()
         return round_.summary(state.pace.step_s or 0.0)
 
     def _collecting_round(self) -> Round | None:

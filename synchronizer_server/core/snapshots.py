@@ -112,8 +112,8 @@ class Snapshots:
         state = self._state
         if not state.committed:
             return False
-        states = {x.state for x in state.roster}
-        have_left = LearnerState.LEFT in states and not any(x.is_present for x in states)
+        is_empty = not any(x.state.is_present for x in state.roster.recent())
+        have_left = is_empty and any(x.state is LearnerState.LEFT for x in state.roster)
         return state.finished or (have_left and all(x.collecting for x in state.rounds))
 
     def _begin_at_rest(self, now: float) -> None:

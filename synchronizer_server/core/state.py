@@ -15,6 +15,7 @@ from decoupled_diloco.values.versions import Incarnation, Version
 from synchronizer_server.core.account import Account
 from synchronizer_server.core.data.leases import DataLeases
 from synchronizer_server.core.data.records import DataRecord
+from synchronizer_server.core.departures import DEPART_TOGETHER, Departed, sizes_of, table_of
 from synchronizer_server.core.effects import Effect
 from synchronizer_server.core.events import PushKey
 from synchronizer_server.core.length import RunLength
@@ -24,7 +25,7 @@ from synchronizer_server.core.norm_bound import NormScale
 from synchronizer_server.core.pacing import Pace
 from synchronizer_server.core.quarantine import Quarantine
 from synchronizer_server.core.records import AccountRecord, DrainRecord, Extensions
-from synchronizer_server.core.roster import Roster
+from synchronizer_server.core.roster import Learner, Roster
 from synchronizer_server.core.rounds import Round
 
 _BETWEEN_STAGES_S: Final = 30.0
@@ -195,6 +196,33 @@ class CoreState:
     claimants: set[str] | None = None
     committed_term: int = 0
     effects: list[Effect] = field(default_factory=list)
+    _departed: Departed | None = None
+
+    @property
+    def departed(self) -> Departed:
+        """The learners that rounds do not visit."""
+        learners = self.roster.departed
+        if self._departed is None or self._departed.learners is not learners:
+            table = table_of(learners, self.account, self.data.lost if self.data else {})
+            sizes = tuple(sizes_of(learners, self.account).values())
+            self._departed = Departed(learners, table, sizes)
+        return self._departed
+
+    def let_depart(self) -> None:
+        """Lets the learners depart that no round can affect any more, if there are enough."""
+        away = [x for x in self.roster.recent() if not x.state.is_present]
+        if len(away) < DEPART_TOGETHER or len(done := self._done(away)) < DEPART_TOGETHER:
+            return
+        self.roster.depart(done)
+        if self.data is not None:
+            for learner in done:
+                self.data.free_leases(learner.learner_id)  # Only its reported places are left.
+
+    def _done(self, away: list[Learner]) -> list[Learner]:
+        busy = {name for round_ in self.all_rounds for name in (*round_.live, *round_.accepted)}
+        busy.update(self.data.holders() if self.data else ())
+        idle = (x for x in away if x.learner_id not in busy)
+        return [x for x in idle if self.account.is_settled(x.learner_id)]
 
     @property
     def seeded(self) -> bool:

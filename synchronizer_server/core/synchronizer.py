@@ -349,6 +349,7 @@ class SynchronizerCore:
     def _on_drained(self, event: ev.LearnerDrained) -> None:
         learner = self.state.roster.find(event.learner_id)
         assert learner is not None, "checked where it was asked for"
+        self.state.roster.recall(event.learner_id)
         learner.drain = event.reason
         self._send_drain(learner)
 

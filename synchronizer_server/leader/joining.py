@@ -86,7 +86,7 @@ _MAX_LABELS: Final = 32
 _MAX_RELEASE_CHARACTERS: Final = 32
 
 MAX_LEARNERS: Final = 10_000
-"""Limit on a run's learner ids. Each adds about 200 bytes to every later round record."""
+"""Limit on a run's learner ids. The run remembers each of them, and its status lists them all."""
 
 CapacityCheck = Callable[[Layout, RunSettings], None]
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import logging
+from collections.abc import Iterable
 from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason
@@ -11,10 +12,12 @@ from decoupled_diloco.fault_points import FaultPoint, reach
 from decoupled_diloco.telemetry.records import SiteTotals
 from decoupled_diloco.v1.shard_pb2 import PrepareRange
 from decoupled_diloco.values.data_sources import describe_source
+from decoupled_diloco.values.work import Work
 from synchronizer_server.core import effects as fx
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.data.records import NamedSetAside, SetAside
 from synchronizer_server.core.data.suspects import FAILURES_TO_SET_ASIDE
+from synchronizer_server.core.roster import Learner
 from synchronizer_server.fragments.auto_codecs import AutoCodecs
 from synchronizer_server.fragments.commits import Persisted
 from synchronizer_server.fragments.merger import Merged
@@ -64,6 +67,7 @@ class RoundWork:
 
     def __post_init__(self) -> None:
         self._sources_due_at = 0
+        self._journaled_departed: tuple[Learner, ...] | None = None
         self._quiet_until = 0  # a series of damped rounds is logged once
         self.flattening = Flattening(self.deps)
         self.frozen = FrozenPieces()
@@ -232,13 +236,19 @@ class RoundWork:
     def journal_account(self, *, is_last: bool = False) -> None:
         """Writes the accounts of work and data for the report; once per sync, and at the end."""
         state = self.deps.core.state
-        learners = {name: x.work for name, x in state.account.items()}
-        named = {}
+        parts: dict[str, object] = {"learners": self._work_of(state.roster.recent())}
+        if state.roster.departed is not self._journaled_departed:
+            self._journaled_departed = state.roster.departed
+            parts["departed"] = self._work_of(state.roster.departed)
         is_due = is_last or state.committed >= self._sources_due_at
         if is_due and (totals := count_by_source(state, self.positions.current())):
             self._sources_due_at = state.committed + len(totals) // _SOURCES_PER_ROUND
-            named = describe_sources(totals, state.data)
-        self.deps.journal.write("account", term=state.term, learners=learners, **named)
+            parts |= describe_sources(totals, state.data)
+        self.deps.journal.write("account", term=state.term, **parts)
+
+    def _work_of(self, learners: Iterable[Learner]) -> dict[str, Work]:
+        account = self.deps.core.state.account
+        return {x.learner_id: account.of(x.learner_id).work for x in learners}
 
     async def persist_seed(self) -> None:
         """Persists and replicates the seed. The core retries after a failure."""

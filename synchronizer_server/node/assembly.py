@@ -23,7 +23,7 @@ from decoupled_diloco.storage.snapshots import SnapshotName
 from decoupled_diloco.telemetry.journal import Journal, Observer
 from decoupled_diloco.v1.types_pb2 import RunOrigin
 from decoupled_diloco.values.versions import Version
-from synchronizer_server.core.data.records import DataRecord, WentBack
+from synchronizer_server.core.data.records import WentBack
 from synchronizer_server.core.effects import RoundSummary
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.core.state import Restored, after_failover
@@ -297,17 +297,14 @@ def _record_maker(engine: Engine, went_back: WentBack | None) -> RecordMaker:
         global_step: int, versions: tuple[Version, ...], summary: RoundSummary | None
     ) -> RoundRecord:
         assert engine.layout is not None, "a record needs the layout"
-        record = make_record(
+        return make_record(
             engine.core.state,
             global_step=global_step,
             versions=versions,
             fingerprint=engine.layout.fingerprint,
             summary=summary,
+            went_back=went_back,
         )
-        if went_back is None or engine.core.state.data is not None:
-            return record
-        # With fixed shards, the core has no data leases that would pass the restore on.
-        return dataclasses.replace(record, data=DataRecord(went_back=went_back))
 
     return make
 

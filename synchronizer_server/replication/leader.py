@@ -15,6 +15,7 @@ from decoupled_diloco.compat.wire import negotiate
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, reach
 from decoupled_diloco.outer import FragmentState
+from decoupled_diloco.protocol import FIRST_WITH_DEPARTED, PROTOCOL_VERSION
 from decoupled_diloco.rpc.claims import Claim, claim_from
 from decoupled_diloco.rpc.wire import held_from, malformed
 from decoupled_diloco.settings import RunSettings
@@ -26,6 +27,7 @@ from decoupled_diloco.telemetry.logs import ChangeLogger
 from decoupled_diloco.v1 import replication_pb2 as pb
 from decoupled_diloco.v1.synchronizer_pb2 import WatchRequest
 from decoupled_diloco.values.curves import Curves
+from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.election.authentication import Handshake, new_nonce
 from synchronizer_server.fragments.commits import Persisted
 from synchronizer_server.replication.commit_barrier import CommitBarrier
@@ -78,7 +80,7 @@ class _Plan(NamedTuple):
     held: Held | None = None
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(slots=True)
 class Shipper:
     """Sends records to one standby. Reading and hashing run off the event loop.
 
@@ -88,12 +90,15 @@ class Shipper:
         newest: returns the newest record with the states of all fragments.
         damaged: the fragments whose files could not be read in this term, shared by all streams.
             They are sent from memory.
+        protocol: the stream's protocol version.
     """
 
     claim: Claim
     runner: Runner
     newest: Callable[[], Persisted]
     damaged: set[int]
+    protocol: int = PROTOCOL_VERSION
+    _sent_departed: str = ""
 
     def messages(self, shipment: Shipment) -> Messages:
         """Yields a record and its tensors. Call it right after `Outbox.take`, without awaiting.
@@ -119,12 +124,22 @@ class Shipper:
                 sum(len(plan.entries) for plan in plans),
                 sum(bool(plan.names) for plan in plans),
             )
-        yield record_message(self.claim, shipment.cut.record, count)
+        yield self._announce(shipment.cut.record, count)
         reach(FaultPoint.MID_REPLICATE)
         for fragment, plan in zip(shipment.fragments, plans, strict=True):
             for job in await self._jobs(shipment, fragment, plan):
                 for message in (await self._read(fragment, job)).messages():
                     yield message
+
+    def _announce(self, record: RoundRecord, num_tensors: int) -> pb.ReplicateResponse:
+        """Leaves out the departed learners, if the standby has them and can put them back."""
+        departed = ""
+        if record.parts is not None and self.protocol >= FIRST_WITH_DEPARTED:
+            record, table = record.parts
+            departed = table.text
+        news = None if departed == self._sent_departed else departed
+        self._sent_departed = departed
+        return record_message(self.claim, record, num_tensors, news)
 
     async def _read(self, fragment: int, job: Callable[[], T]) -> T:
         """Runs a job that may read the files of a fragment."""
@@ -441,7 +456,7 @@ class ReplicationLeader:
             shard_addresses=self._shard_addresses,
         )
         yield describe_run(description=described)
-        shipper = Shipper(self._claim, self._runner, self._known, self._damaged)
+        shipper = Shipper(self._claim, self._runner, self._known, self._damaged, protocol)
         sent_buffers = None
         sent_files: dict[str, object] = {}
         while not outbox.closed:

@@ -164,7 +164,9 @@ def own_node() -> str:
     return os.environ.get("KUBERNETES_NODE_NAME", "")
 
 
-def record_message(claim: Claim, record: RoundRecord, num_tensors: int) -> pb.ReplicateResponse:
+def record_message(
+    claim: Claim, record: RoundRecord, num_tensors: int, departed_json: str | None = None
+) -> pb.ReplicateResponse:
     """Announces a record, and the number of tensors and log entries that follow it."""
     message = pb.ReplicateRecord(
         claim=claim.to_proto(),
@@ -172,6 +174,7 @@ def record_message(claim: Claim, record: RoundRecord, num_tensors: int) -> pb.Re
         global_step=record.global_step,
         record_json=record_to_json(record),
         num_tensors=num_tensors,
+        departed_json=departed_json,
     )
     return pb.ReplicateResponse(record=with_flags(message))
 

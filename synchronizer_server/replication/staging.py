@@ -27,10 +27,10 @@ from decoupled_diloco.storage.fragment_files import LogEntry
 from decoupled_diloco.v1 import replication_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
 from decoupled_diloco.values.versions import Version
-from synchronizer_server.core.records import RoundRecord
+from synchronizer_server.core.records import LearnerTable, RoundRecord
 from synchronizer_server.replication.messages import GRADIENT, MAX_ENTRIES, TENSOR_NAMES
 from synchronizer_server.store.base import Entries
-from synchronizer_server.store.record_json import record_from_json
+from synchronizer_server.store.record_json import record_from_json, table_from_json
 
 LOSSLESS: Final = ("fp32", "fp32+zstd")
 
@@ -111,6 +111,7 @@ class RecordStager:
         self._states = states
         self._claim = claim
         self._record: RoundRecord | None = None
+        self._departed: LearnerTable | None = None
         self._num_due = 0
         self._fragments: dict[int, FragmentState] = {}
         self._entries: dict[int, LogEntry] = {}
@@ -148,6 +149,9 @@ class RecordStager:
             raise DilocoError(Reason.BAD_CLAIM, "a record came under another claim of leadership")
         try:
             record = record_from_json(message.record_json)
+            if message.HasField("departed_json"):
+                text = message.departed_json
+                self._departed = table_from_json(text) if text else None
         except DilocoError as error:
             if error.reason is Reason.STORE_TOO_NEW:
                 raise DilocoError(
@@ -160,7 +164,7 @@ class RecordStager:
         count = message.num_tensors
         if count > MAX_ENTRIES * self._layout.num_fragments:
             raise malformed(f"a record with {count} tensors")
-        self._record = record
+        self._record = record if self._departed is None else record.with_departed(self._departed)
         self._num_due = count
         return self._complete()
 

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from decoupled_diloco.v1 import admin_pb2
 from decoupled_diloco.values.versions import Incarnation, Version
-from synchronizer_server.core.data.records import DataRecord
+from synchronizer_server.core.data.records import DataRecord, WentBack
+from synchronizer_server.core.departures import table_of
 from synchronizer_server.core.effects import Outcome, RoundSummary
 from synchronizer_server.core.records import DrainRecord, RoundRecord
 from synchronizer_server.core.state import CoreState, Restored
@@ -114,6 +115,7 @@ def make_record(
     versions: tuple[Version, ...],
     fingerprint: str,
     summary: RoundSummary | None = None,
+    went_back: WentBack | None = None,
 ) -> RoundRecord:
     """Builds a round record from the core's current state.
 
@@ -123,9 +125,10 @@ def make_record(
         versions: the version vector after it.
         fingerprint: fingerprint of the layout.
         summary: the round; None for the seed and for the start of a term.
+        went_back: the last restore of a run with fixed shards, which has no leases to pass it on.
     """
-    learners = sorted(state.roster, key=lambda x: x.learner_id)
-    accounts = state.account.items()
+    leases = state.data
+    recent = table_of(state.roster.recent(), state.account, leases.lost if leases else {})
     return RoundRecord(
         run_id=state.settings.run_id,
         group=0,
@@ -135,24 +138,20 @@ def make_record(
         versions=versions,
         contributions=summary.contributions if summary else (),
         dropped=summary.dropped if summary else (),
-        incarnations={x.learner_id: x.incarnation for x in learners},
-        shards={x.learner_id: x.shard for x in learners},
-        local_steps={x.learner_id: x.local_step for x in learners},
+        incarnations=recent.incarnations,
+        shards=recent.shards,
+        local_steps=recent.local_steps,
         quorum=state.quorum if state.quorum != state.settings.quorum else 0,
         num_tokens_merged=state.account.num_merged,
-        tokens_merged_by_learner={name: x.merged for name, x in accounts},
+        tokens_merged_by_learner=recent.merged,
         layout_fingerprint=fingerprint,
-        data=state.data.record if state.data is not None else DataRecord(),
+        data=leases.record_with(recent.lost) if leases else DataRecord(went_back=went_back),
         extensions=state.extensions,
-        tokens_processed_by_learner={name: x.trained for name, x in accounts},
-        accounts={name: x.record for name, x in accounts},
+        tokens_processed_by_learner=recent.trained,
+        accounts=recent.accounts,
         rolled_back=summary.rolled_back if summary else "",
-        drains=tuple(
-            DrainRecord(learner_id=x.learner_id, reason=x.drain, has_left=x.state.has_left)
-            for x in learners
-            if x.drain
-        ),
-    )
+        drains=recent.drains,
+    ).with_departed(state.departed.table)
 
 
 def restored_from(record: RoundRecord, roll: MembershipState | None, quorum: int) -> Restored:
@@ -176,14 +175,14 @@ def restored_from(record: RoundRecord, roll: MembershipState | None, quorum: int
         global_step=record.global_step,
         versions=record.versions,
         incarnations=incarnations,
-        shards=record.shards,
-        local_steps=record.local_steps,
-        tokens_merged=record.tokens_merged_by_learner,
+        shards=dict(record.shards),
+        local_steps=dict(record.local_steps),
+        tokens_merged=dict(record.tokens_merged_by_learner),
         quorum=chosen or record.quorum or quorum,
         ages_s=None if not members else {x: m.age_s for x, m in members.items()},
-        tokens_processed=record.tokens_processed_by_learner,
-        accounts=record.accounts,
-        data=record.data,
+        tokens_processed=dict(record.tokens_processed_by_learner),
+        accounts=dict(record.accounts),
+        data=replace(record.data, lost=dict(record.data.lost)),
         extensions=record.extensions,
         has_just_gone_back=(
             record.data.went_back is not None and record.data.went_back.term == record.term

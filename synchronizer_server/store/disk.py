@@ -9,6 +9,7 @@
     PATH/group-000/first-install/                              there until a standby has a record
     PATH/group-000/log/                                        the `RangeLog` of shard 0 of 1
     PATH/group-000/term-00000001/round-0000000123.json         round record
+    PATH/group-000/term-00000001/departed-DIGEST.json          learners that its records share
     PATH/group-000/term-00000001/restoring.json                a snapshot that is yet to be loaded
 
 A record names a version of each fragment, and appears only after those versions are safe in a log:
@@ -509,7 +510,8 @@ class DiskStore:
                     )
                 if sync:  # The earlier entries that the record builds on must be durable too.
                     writer.sync()
-                with replacing(path, encode_record(envelope), sync=sync):
+                data = self._encode(envelope, self._tip)
+                with replacing(path, data, sync=sync):
                     writer.wait()
                     if entries or (record.fragment is not None and not self.holds_fragments):
                         reach(FaultPoint.AFTER_LOG)
@@ -521,6 +523,17 @@ class DiskStore:
         if not sync:
             self._unsynced.add(path)
         self._adopt(Cut(envelope, self._log, tuple(held[x] for x in range(len(held)))), fragments)
+
+    def _encode(self, envelope: Envelope, intact: Cut | None = None) -> bytes:
+        """Returns a record's file, after storing its departed learners unless ``intact`` did."""
+        record = envelope.record
+        if record.parts is None:
+            return encode_record(envelope)
+        recent, table = record.parts
+        if intact is None or _departed_of(intact.record) != _departed_of(record):
+            write_durably(self._paths.departed(record.term, table.digest), table.text.encode())
+        short = dataclasses.replace(envelope, record=recent, departed=table.digest)  # type: ignore[arg-type]
+        return encode_record(short)
 
     def _append(
         self,
@@ -630,7 +643,7 @@ class DiskStore:
 
         Before it, new checkpoints have no effect, so an interrupted move just starts again.
         """
-        write_durably(self._record_path(envelope.record), encode_record(envelope))
+        write_durably(self._record_path(envelope.record), self._encode(envelope))
         self._kept = [tip := self._hold(envelope)]
         self._unsynced = set()
         self._sweep(keeps_terms=True)
@@ -847,7 +860,8 @@ class DiskStore:
         for tip in self._kept[-1:]:
             path = self._record_path(tip.record)
             try:
-                decode_record(read_if_exists(path) or b"")
+                with storage_errors(path):
+                    decode_record(read_if_exists(path) or b"", self._paths)
             except DilocoError:
                 repair = partial(self._repair_record, tip.stored)
                 return Damage(f"{path} is damaged or missing", repair)
@@ -857,7 +871,7 @@ class DiskStore:
         if not self._loaded or damaged is not self.cut().stored:
             return False
         self._lock.check()
-        write_durably(self._record_path(damaged.record), encode_record(damaged))
+        write_durably(self._record_path(damaged.record), self._encode(damaged))
         return True
 
     # -- writing, in parts ------------------------------------------------------------------------
@@ -926,8 +940,9 @@ class DiskStore:
         if self._unsynced:
             self._sync(self._kept)
             self._unsynced.clear()
-        # Listing the directories is slow, and needed only after a load, a failure or a failover.
-        if self._is_swept and all(record.term == tip.term for record in dropped):
+        # Listing the directories is slow, and needed only after a load, a failure, a failover or a
+        # change of the departed.
+        if self._is_swept and all(_departed_of(x) == _departed_of(tip) for x in dropped):
             self._discard([self._record_path(record) for record in dropped])
         else:
             self._sweep()
@@ -961,6 +976,7 @@ class DiskStore:
     def _sweep(self, *, keeps_terms: bool = False) -> None:
         """Removes all but the kept records, and the directories of terms that this empties."""
         kept = {self._record_path(cut.record) for cut in self._kept}
+        kept |= {self._paths.departed(*_departed_of(cut.record)) for cut in self._kept}
         for term, directory in self._paths.terms():
             for path in self._paths.content(directory):
                 if path not in kept:
@@ -976,6 +992,11 @@ class DiskStore:
 
     def _record_path(self, record: RoundRecord) -> Path:
         return self._paths.record(record.term, record.global_step)
+
+
+def _departed_of(record: RoundRecord) -> tuple[int, str]:
+    """Returns a record's term, and the digest of its departed learners if they are apart."""
+    return record.term, record.parts[1].digest if record.parts else ""
 
 
 def _read_buffers(path: Path) -> BufferSet | None:

@@ -5,17 +5,24 @@ Each is an object with a ``checksum``: SHA-256 of the canonical JSON of the rest
 
 from __future__ import annotations
 
+import dataclasses
+import hashlib
+
 import msgspec
 
 from decoupled_diloco.storage.records import Durability as Durability  # noqa: PLC0414
-from decoupled_diloco.storage.records import StoredRound, corrupt, require_keys
+from decoupled_diloco.storage.records import StoredRound, corrupt, read_file, require_keys
 from decoupled_diloco.storage.snapshots import SnapshotName
 from decoupled_diloco.storage.store_format import RECORD_FORMAT, STORE_FORMAT, seal, unseal
 from decoupled_diloco.values.canonical import Encoded
 from decoupled_diloco.values.versions import Incarnation
-from synchronizer_server.core.records import RoundRecord
+from synchronizer_server.core.records import LearnerTable, RoundRecord
 from synchronizer_server.store.base import Manifest, RunDescription
-from synchronizer_server.store.record_json import record_from_dict, record_to_json
+from synchronizer_server.store.paths import StorePaths
+from synchronizer_server.store.record_json import record_from_dict, record_to_json, table_from_json
+from synchronizer_server.store.remembering import remembering_last
+
+_read_table = remembering_last(table_from_json)
 
 
 class Envelope(StoredRound[RoundRecord]):
@@ -54,16 +61,32 @@ def encode_record(envelope: Envelope) -> bytes:
     }
     if envelope.named_files:  # A branch has copied a snapshot, and its files keep their names.
         content["files"] = msgspec.to_builtins(envelope.named_files)
+    if envelope.departed:
+        content["departed"] = envelope.departed
     return seal(content)
 
 
-def decode_record(data: bytes) -> Envelope:
-    """Reads a record file.
+def decode_record(data: bytes, store: StorePaths | None = None) -> Envelope:
+    """Reads a record file of a snapshot, or of a store together with its departed learners.
 
     Raises:
-        DilocoError: ``STORE_CORRUPT``.
+        DilocoError: ``STORE_CORRUPT``; ``STORE_LOST`` if the file of the departed is missing.
+        OSError: that file cannot be read.
     """
-    return Envelope.decode(data, record_from_dict)
+    envelope = Envelope.decode(data, record_from_dict)
+    if not envelope.departed:
+        return envelope
+    if store is None:
+        raise corrupt("it lacks its departed learners, which only its store has")
+
+    def decode_table(text: bytes) -> LearnerTable:
+        if hashlib.sha256(text).hexdigest() != envelope.departed:
+            raise corrupt("its checksum does not match its contents")
+        return _read_table(text)
+
+    table = read_file(store.departed(envelope.record.term, envelope.departed), decode_table)
+    whole = envelope.record.with_departed(table)
+    return dataclasses.replace(envelope, record=whole, departed="")  # type: ignore[arg-type]
 
 
 def encode_manifest(manifest: Manifest) -> bytes:

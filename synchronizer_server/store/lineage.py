@@ -37,7 +37,7 @@ def load_lineage(
             not any more; ``STORE_TOO_NEW``; ``STORAGE_FAILED``.
     """
     files = paths.records()
-    decode = partial(_decode, run_id)
+    decode = partial(_decode, paths, run_id)
     if not files:
         _refuse_rounds_without_record(paths)
         return [], {}
@@ -89,7 +89,7 @@ def last_record_without(paths: StorePaths, run_id: str, damaged: Path) -> RoundR
     files = paths.records() if damaged.is_relative_to(paths.directory) else []
     earlier = [file for file in reversed(files[:-1]) if file.term == files[-1].term]
     with storage_errors(paths.directory):
-        found = readable(earlier, partial(_decode, run_id))
+        found = readable(earlier, partial(_decode, paths, run_id))
         return next((x.record for x in found if _can_do_without(paths, x, damaged)), None)
 
 
@@ -102,8 +102,8 @@ def _can_do_without(paths: StorePaths, envelope: Envelope, damaged: Path) -> boo
         return False
 
 
-def _decode(run_id: str, data: bytes) -> Envelope:
-    envelope = decode_record(data)
+def _decode(paths: StorePaths, run_id: str, data: bytes) -> Envelope:
+    envelope = decode_record(data, paths)
     if (envelope.record.run_id, envelope.record.group) != (run_id, 0):
         raise corrupt("it belongs to another run or group")
     return envelope
@@ -112,7 +112,7 @@ def _decode(run_id: str, data: bytes) -> Envelope:
 def newest_num_shards(paths: StorePaths, run_id: str) -> int | None:
     """Returns the number of shards that the newest readable record names; None without one."""
     with storage_errors(paths.directory):
-        found = readable(reversed(paths.records()), partial(_decode, run_id))
+        found = readable(reversed(paths.records()), partial(_decode, paths, run_id))
         return next((envelope.num_shards for envelope in found), None)
 
 

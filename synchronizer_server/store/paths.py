@@ -63,6 +63,10 @@ class StorePaths:
         """File of a round record."""
         return self._record(term, global_step)
 
+    def departed(self, term: int, digest: str) -> Path:
+        """File of the departed learners of some records of a term."""
+        return self.term(term) / names.departed_name(digest)
+
     def terms(self) -> list[tuple[int, Path]]:
         """Terms that have a directory, ascending."""
         return sorted(
@@ -122,4 +126,4 @@ def listing(directory: Path) -> list[Path]:
 
 
 def _is_content(name: str) -> bool:
-    return bool(names.RECORD_NAME.fullmatch(name) or NAMED_FILE.fullmatch(name))
+    return any(x.fullmatch(name) for x in (names.RECORD_NAME, names.DEPARTED_NAME, NAMED_FILE))

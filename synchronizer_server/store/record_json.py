@@ -38,7 +38,7 @@ from synchronizer_server.core.data.records import (
     WentBack,
     rows_of,
 )
-from synchronizer_server.core.records import Extensions, RoundRecord
+from synchronizer_server.core.records import Extensions, LearnerTable, RoundRecord
 from synchronizer_server.core.strict_json import (
     Count,
     convert,
@@ -72,7 +72,7 @@ _Scripts = tuple[tuple[str, Count], ...]
 _TermEnds = tuple[tuple[Count, Count], ...]
 _Losses = tuple[tuple[Count, Count, float | None, Annotated[int, Meta(ge=1)]], ...]
 
-_PLAIN_FIELDS: Final = form_of_fields(RoundRecord, "data", "extensions")
+_PLAIN_FIELDS: Final = form_of_fields(RoundRecord, "data", "extensions", "parts")
 _PLACES: Final = form_of(Mapping[str, PackedPlaces])
 _DETAILS: Final = {key: form_of(hint) for key, hint in get_type_hints(DataSource).items()}
 
@@ -162,6 +162,12 @@ def record_from_dict(value: object) -> RoundRecord:
     record: RoundRecord = _PLAIN_FIELDS.read(fields, "record")
     _check_versions(record)
     return replace(record, data=data, extensions=replace(own, unknown=unknown))
+
+
+def table_from_json(text: str | bytes) -> LearnerTable:
+    """Reads a `LearnerTable.text`. Raises ``STORE_CORRUPT``."""
+    table: LearnerTable = form_of(LearnerTable).read(strict_json(text, "departed"), "departed")
+    return table
 
 
 def _in_todays_format(value: object) -> dict[str, object]:

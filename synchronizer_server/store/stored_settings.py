@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import json
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any, Final
@@ -187,14 +187,10 @@ def _decode(data: bytes, path: Path) -> dict[str, Any]:
 
 def newest_record(paths: StorePaths) -> RoundRecord | None:
     """Returns the newest readable record. Damage is reported when the store is loaded."""
-    return _last_readable(paths.records())
-
-
-def _last_readable(records: Sequence[tuple[int, int, Path]]) -> RoundRecord | None:
-    for _, _, path in reversed(records):
+    for _, _, path in reversed(paths.records()):
         try:
-            return decode_record(read_if_exists(path) or b"").record
-        except DilocoError:
+            return decode_record(read_if_exists(path) or b"", paths).record
+        except (DilocoError, OSError):
             continue
     return None
 

@@ -194,6 +194,7 @@ class DataLeases:
         record: the state to resume from; a new run by default.
 
     Attributes:
+        lost: see `DataRecord`.
         returning: learners expected to resume from a restored snapshot.
         seeds: decides which shuffle seed each source has.
         sources: by name, with the unnamed one first.
@@ -202,7 +203,7 @@ class DataLeases:
     def __init__(self, *, length: int, lease_length: int, record: DataRecord | None = None) -> None:
         record = record or DataRecord()
         self._lease_length = lease_length
-        self._lost: dict[str, Incarnation] = dict(record.lost)
+        self.lost: dict[str, Incarnation] = dict(record.lost)
         self.returning = Returning(record.went_back)
         self.seeds = Seeds(record.seeds_agree)
         unnamed, *named = record.sources
@@ -446,7 +447,7 @@ class DataLeases:
         """
         if self._marks_of(learner_id, incarnation) is None or not self.has_leases(learner_id):
             return 0
-        self._lost[learner_id] = incarnation
+        self.lost[learner_id] = incarnation
         self.returning.settled(learner_id)
         return self.free_leases(learner_id)
 
@@ -489,7 +490,7 @@ class DataLeases:
         if why is not None:
             return why
         # It was cut off, and has trained on while its samples were leased to other learners.
-        if self._lost.get(learner_id) == previous:
+        if self.lost.get(learner_id) == previous:
             return "it was silent for too long or held too much unmerged data"
         longest = max(self._lease_length, MAX_LEASE_SAMPLES) << _MOST_DOUBLED
         for claimed in claims:
@@ -526,7 +527,7 @@ class DataLeases:
         Returns:
             The number of samples reclaimed.
         """
-        self._lost.pop(learner_id, None)
+        self.lost.pop(learner_id, None)
         self.returning.settled(learner_id)
         if not claims:
             return self.free_leases(learner_id)
@@ -573,11 +574,15 @@ class DataLeases:
     @property
     def record(self) -> DataRecord:
         """The whole state, for a round record."""
+        return self.record_with(dict(self.lost))
+
+    def record_with(self, lost: Mapping[str, Incarnation]) -> DataRecord:
+        """Returns the `record` with only a part of ``lost``."""
         return DataRecord(
             sources=tuple([source.record for source in self.sources.values()]),
             merged_to=dict(self._merged_to),
             seeds_agree=dict(self.seeds.agree),
-            lost=dict(self._lost),
+            lost=lost,
             went_back=self.returning.record,
         )
 

@@ -106,7 +106,7 @@ class ShareJudge:
         self._num_rounds += 1
         contributors = {x.learner_id for x in summary.contributions}
         dropped = {x.learner_id: x.reason for x in summary.dropped}
-        for learner in state.roster:
+        for learner in state.roster.recent():
             if (name := learner.learner_id) not in contributors:
                 self._histories[name].missed[self._why_missed(learner, dropped.get(name))] += 1
         has_syncs = self._num_rounds >= _PERIOD_SYNCS * state.num_fragments

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Final
 
 from decoupled_diloco.errors import Reason
-from synchronizer_server.core.roster import Learner, Roster
+from synchronizer_server.core.roster import Learner
 from synchronizer_server.leader.dependencies import Dependencies
 from synchronizer_server.leader.sites.routing import Site, Sites
 
@@ -13,7 +14,7 @@ _UNUSED_AFTER_S: Final = 60.0
 _UNUSED_AFTER_SYNCS: Final = 2
 
 
-def learners_by_site(roster: Roster, sites: Sites) -> dict[Site, list[Learner]]:
+def learners_by_site(roster: Iterable[Learner], sites: Sites) -> dict[Site, list[Learner]]:
     """Returns every site with the learners that name it, both in the order of their names."""
     found: dict[Site, list[Learner]] = {}
     for learner in sorted((x for x in roster if x.site), key=lambda x: x.learner_id):
@@ -30,16 +31,20 @@ class SiteMonitor:
         self._state = deps.core.state
         self._sites = sites
         self._journaled: dict[Site, list[str]] = {}
+        self._is_named: dict[Site, bool] = {}
         self._were_relayed: set[Site] = set()
         self._unused_since: dict[Site, tuple[float, int]] = {}
         self._open: set[tuple[Reason, Site]] = set()
 
     def on_published(self) -> None:
         """Updates the journal and the warnings after a round is published."""
-        for site, learners in learners_by_site(self._state.roster, self._sites).items():
+        roster = self._state.roster
+        for site, learners in learners_by_site(roster.recent(), self._sites).items():
             if (ids := [x.learner_id for x in learners]) != self._journaled.get(site):
                 self._journaled[site] = ids
-                self._deps.journal.write("site", site=site.name, learners=ids)
+                every_id = [x.learner_id for x in learners_by_site(roster, self._sites)[site]]
+                self._deps.journal.write("site", site=site.name, learners=every_id)
+                self._is_named[site] = bool(every_id)
             self._set(Reason.RELAY_LOST, site, self._why_lost(site, learners))
             self._set(Reason.RELAY_UNUSED, site, self._why_unused(site, learners))
 
@@ -62,7 +67,7 @@ class SiteMonitor:
 
     def _why_unused(self, site: Site, learners: list[Learner]) -> str:
         state = self._state
-        is_away = learners and not any(x.live for x in learners)
+        is_away = self._is_named[site] and not any(x.live for x in learners)
         if is_away or not site.relays or any(x.num_fetched for x in site.relays.values()):
             self._unused_since.pop(site, None)
             return ""

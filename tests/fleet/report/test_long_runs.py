@@ -208,3 +208,14 @@ def test_a_summary_keeps_an_earlier_terms_faults_of_named_sources(tmp_path):
     data = report_of(folder, max_lines=50).data
     assert (data.twice, data.skipped) == (3, 3)
     assert read_metrics(folder, 50).summary_of("synchronizer-1").num_omitted["account"] > 100
+
+
+def test_the_account_includes_learners_that_departed_long_ago(tmp_path):
+    def account(term: int, **parts: object) -> Event:
+        return "synchronizer-1", mark("account", 0.0, term=term, **parts)
+
+    undone = account(1, learners={}, departed={"undone": [1000, 0, 0, 0]})
+    first = account(3, learners={}, departed={"left": [40, 0, 0, 0], "back": [5, 0, 0, 0]})
+    later = [account(3, learners={"back": [7, 0, 0, 0]})] * 200
+    folder = write_whole(tmp_path / "metrics", iter([*run(3), undone, first, *later]))
+    assert report_of(folder, max_lines=50).tokens == 47

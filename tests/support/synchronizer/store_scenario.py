@@ -13,7 +13,14 @@ from decoupled_diloco.storage.fragment_files import LogEntry, checksum_of
 from decoupled_diloco.storage.range_files import WHOLE, Position, RangeFile
 from decoupled_diloco.storage.snapshots import SnapshotName
 from decoupled_diloco.values.versions import Incarnation, Version
-from synchronizer_server.core.records import ContributionRecord, DropRecord, RoundRecord
+from synchronizer_server.core.records import (
+    AccountRecord,
+    ContributionRecord,
+    DrainRecord,
+    DropRecord,
+    LearnerTable,
+    RoundRecord,
+)
 from synchronizer_server.store import DiskStore
 
 RUN = "run-1"
@@ -210,3 +217,29 @@ def states_in(store: DiskStore) -> Fragments:
     """The fragments of a store's newest cut, from its log."""
     cut = store.cut()
     return {fragment: cut.state(fragment) for fragment in range(len(cut.held))}
+
+
+def departed(*names: str) -> LearnerTable:
+    """A table of learners that were drained, with different figures in every column."""
+    lives = {name: Incarnation(1, 2 + i) for i, name in enumerate(names)}
+    return LearnerTable(
+        incarnations=lives,
+        shards={name: 1 + i for i, name in enumerate(names)},
+        local_steps=dict.fromkeys(names, 5),
+        merged=dict.fromkeys(names, 600),
+        trained=dict.fromkeys(names, 320),
+        accounts=dict.fromkeys(names, AccountRecord(overwritten=200, discarded=160)),
+        lost=lives,
+        drains=tuple(DrainRecord(learner_id=x, reason="new disk", has_left=True) for x in names),
+    )
+
+
+def rounds_with(
+    store: DiskStore, record: RoundRecord, count: int, table: LearnerTable
+) -> RoundRecord:
+    """Like `rounds`, with these departed learners in the place of any others."""
+    for _ in range(count):
+        recent = record.parts[0] if record.parts else record
+        record = following(recent)[0].with_departed(table)
+        commit(store, record)
+    return record

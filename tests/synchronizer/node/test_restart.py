@@ -13,6 +13,8 @@ import torch
 from benchmarks.harness.polling import until
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.wire import version_to
+from decoupled_diloco.v1 import synchronizer_pb2 as pb
+from decoupled_diloco.values.work import Work
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.fragments.commits import Committer
@@ -332,3 +334,31 @@ async def test_a_learner_missing_from_the_record_keeps_its_shard_if_it_is_free()
         assert (await c.join(shard=2)).shard == 0, "taken: the lowest that is free"
         assert (await FakeLearner(fleet, "d").join(shard=99)).shard == 1
         assert (await b.join(shard=1)).shard == 2, "what is known of it counts"
+
+
+async def test_the_account_of_departed_learners_survives_a_restart(tmp_path, monkeypatch) -> None:
+    async def accounts(fleet: LoopbackLeader) -> dict[str, tuple[int, Work]]:
+        state = fleet.engine.core.state
+        shown = (await fleet.status()).learners
+        return {x.learner_id: (x.shard, state.account.of(x.learner_id).work) for x in shown}
+
+    monkeypatch.setattr("synchronizer_server.core.state.DEPART_TOGETHER", 1)
+    journal = tmp_path / "events.jsonl"
+    first = await fleet_on(tmp_path, journal=journal).start()
+    a, b = await first.seeded("a", "b")
+    await turns(first, [a, b], 2)
+    await first.stub.Leave(pb.LeaveRequest(learner_id="b", incarnation=b.incarnation))
+    await turns(first, [a], 10)
+    before = await accounts(first)
+    await first.stop()
+    assert before["b"][1].merged == 64
+    assert len(list(tmp_path.glob("store/*/*/departed-*"))) == 1
+    lines = [x for x in map(json.loads, journal.read_text().splitlines()) if x["kind"] == "account"]
+    assert [list(x["departed"]) for x in lines if "departed" in x] == [[], ["b"]]
+    assert list(lines[-1]["learners"]) == ["a"]
+    second = await fleet_on(tmp_path).start()
+    try:
+        assert await accounts(second) == before
+        assert (await back(second, "b")).incarnation.number == 2
+    finally:
+        await second.stop()
