@@ -11,23 +11,29 @@ All ranks and workers of a node share the cache, so the node fetches and decodes
 
 import contextlib
 import fcntl
+import functools
 import itertools
 import os
 import shutil
 from bisect import bisect_right
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, BinaryIO
 
 import fsspec
+import numpy as np
 import pyarrow
+from fsspec.implementations.local import LocalFileSystem
 from fsspec.utils import tokenize
 from pyarrow import parquet
 
 NUM_LOCKS = 256
 SUFFIX = ".parquet-rows.arrow"
+SLACK = 8
+"""Listing the cache is slow, so its files are evicted and unmapped an eighth at a time."""
 
-Columns = dict[str, pyarrow.ChunkedArray]
+Columns = list[tuple[str, Callable[[int], Any]]]
+"""Each column's name, and the function that returns its value in a row."""
 
 
 class ParquetRows:
@@ -46,8 +52,10 @@ class ParquetRows:
         (self._cache / "locks").mkdir(parents=True, exist_ok=True)
         # A loader's workers pass their batches through /dev/shm too.
         self._cache_bytes = min(cache_bytes, shutil.disk_usage(cache).total // 2)
-        self._mapped: dict[str, Columns] = {}
+        self._mapped: dict[int, Columns] = {}
+        self._unmap_at = 0
         filesystem, root = fsspec.url_to_fs(pattern)
+        self._is_remote = not isinstance(filesystem, LocalFileSystem)
         self._listing = filesystem.glob(root, detail=True)
         self._footers = {}
         for path in sorted(self._listing):
@@ -58,9 +66,12 @@ class ParquetRows:
         footers = self._footers.items()
         self._groups = [(path, i) for path, x in footers for i in range(x.num_row_groups)]
         versions = {path: tokenize(info) for path, info in self._listing.items()}
-        self._names = [f"{versions[path]}-{i}{SUFFIX}" for path, i in self._groups]
+        self._names = [f"{versions[path]}-{i}-stream{SUFFIX}" for path, i in self._groups]
         lengths = (self._footers[path].row_group(i).num_rows for path, i in self._groups)
         self._starts = [0, *itertools.accumulate(lengths)]
+
+    def __getstate__(self) -> dict[str, Any]:
+        return self.__dict__ | {"_mapped": {}, "_unmap_at": 0}  # A spawned worker maps its own.
 
     def __len__(self) -> int:
         return self._starts[-1]
@@ -69,53 +80,92 @@ class ParquetRows:
         if not 0 <= index < self._starts[-1]:
             raise IndexError(index)
         group = bisect_right(self._starts, index) - 1
-        name = self._names[group]
-        if name not in self._mapped:
-            # An evicted file takes up memory for as long as any process maps it.
-            for evicted in self._mapped.keys() - os.listdir(self._cache):
-                del self._mapped[evicted]
-            self._mapped[name] = self._map(group)
+        columns = self._mapped.get(group) or self._map(group)
         offset = index - self._starts[group]
-        return {key: column[offset].as_py() for key, column in self._mapped[name].items()}
+        return {key: read(offset) for key, read in columns}
 
     def open(self, path: str) -> BinaryIO:
         """Opens a file without reading ahead. Each worker makes its own connection."""
-        filesystem, _ = fsspec.url_to_fs(self._pattern)
+        filesystem = _connect(self._pattern, os.getpid())
         file: BinaryIO = filesystem.open(path, cache_type="none", size=self._listing[path]["size"])
         return file
 
     def _map(self, group: int) -> Columns:
+        if len(self._mapped) >= self._unmap_at:
+            # An evicted file takes up memory for as long as any process maps it.
+            names = set(os.listdir(self._cache))
+            self._mapped = {x: y for x, y in self._mapped.items() if self._names[x] in names}
+            self._unmap_at = len(self._mapped) + len(self._mapped) // SLACK
         # While one process fetches a row group, the others wait for it.
         with self._lock(str(group % NUM_LOCKS)):
             try:
-                mapped = pyarrow.memory_map(str(self._cache / self._names[group]))
+                mapped = pyarrow.memory_map(f"{self._cache}/{self._names[group]}")
             except FileNotFoundError:
                 mapped = self._fetch(group)
         with mapped:
-            table = pyarrow.ipc.open_file(mapped).read_all()
-        return dict(zip(table.column_names, table.columns, strict=True))
+            table = pyarrow.ipc.open_stream(mapped).read_all()
+        readers = map(_make_reader, table.columns)
+        self._mapped[group] = list(zip(table.schema.names, readers, strict=True))
+        return self._mapped[group]
 
     def _fetch(self, group: int) -> pyarrow.MemoryMappedFile:
         path, number = self._groups[group]
         with self.open(path) as file:
-            table = parquet.ParquetFile(file, metadata=self._footers[path]).read_row_group(number)
-        with self._lock("write"):
-            self._evict(self._cache_bytes - table.nbytes)
-            partial = self._cache / "partial"
-            with pyarrow.ipc.new_file(str(partial), table.schema) as writer:
+            # Pyarrow's threads only pay off where they save requests. The workers run in parallel.
+            footer = self._footers[path]
+            reader = parquet.ParquetFile(file, metadata=footer, pre_buffer=self._is_remote)
+            table = reader.read_row_group(number, use_threads=False)
+        partial, whole = f"{self._cache}/partial", f"{self._cache}/{self._names[group]}"
+        with self._lock("write") as total:
+            # The lock's file holds the size of the cache, or more after a crash.
+            num_bytes = int(os.pread(total, 20, 0) or self._cache_bytes)
+            if num_bytes + table.nbytes > self._cache_bytes:
+                num_bytes = self._evict(self._cache_bytes - table.nbytes)
+            with pyarrow.ipc.new_stream(partial, table.schema) as writer:
                 writer.write_table(table)
-            return pyarrow.memory_map(str(partial.replace(self._cache / self._names[group])))
+            os.pwrite(total, b"%20d" % (num_bytes + os.path.getsize(partial)), 0)
+            os.replace(partial, whole)
+            return pyarrow.memory_map(whole)
 
-    def _evict(self, most_bytes: int) -> None:
-        """Keeps only the newest files, because an epoch does not return to a finished block."""
+    def _evict(self, most_bytes: int) -> int:
+        """Keeps only the newest files, because an epoch does not return to a finished block.
+
+        Returns:
+            The size of these files.
+        """
         files = [x for x in os.scandir(self._cache) if x.name.endswith(SUFFIX)]
-        for file in sorted(files, key=lambda x: x.stat().st_mtime_ns, reverse=True):
-            most_bytes -= file.stat().st_size
-            if most_bytes < 0:
-                Path(file).unlink()
+        files.sort(key=lambda x: x.stat().st_mtime_ns, reverse=True)
+        totals = [0, *itertools.accumulate(x.stat().st_size for x in files)]
+        num_kept = max(bisect_right(totals, most_bytes) - 1, 0)
+        if num_kept < len(files):
+            num_kept -= num_kept // SLACK
+        for file in files[num_kept:]:
+            os.unlink(file)
+        return totals[num_kept]
 
     @contextlib.contextmanager
-    def _lock(self, name: str) -> Iterator[None]:
-        with (self._cache / "locks" / name).open("w") as file:
+    def _lock(self, name: str) -> Iterator[int]:
+        file = os.open(f"{self._cache}/locks/{name}", os.O_RDWR | os.O_CREAT, 0o666)
+        try:
             fcntl.flock(file, fcntl.LOCK_EX)
-            yield
+            yield file
+        finally:
+            os.close(file)
+
+
+@functools.cache
+def _connect(pattern: str, _process_id: int) -> fsspec.AbstractFileSystem:
+    return fsspec.url_to_fs(pattern)[0]
+
+
+def _make_reader(column: pyarrow.ChunkedArray) -> Callable[[int], Any]:
+    """Reads texts and integers straight from their buffers, in a third of pyarrow's time."""
+    is_plain = column.num_chunks == 1 and not column.null_count
+    if is_plain and pyarrow.types.is_string(column.type):
+        _, offsets, data = column.chunk(0).buffers()
+        starts = memoryview(offsets).cast("i")
+        text = memoryview(data)
+        return lambda row: str(text[starts[row] : starts[row + 1]], "utf-8")
+    if is_plain and pyarrow.types.is_integer(column.type):
+        return functools.partial(np.ndarray.item, column.chunk(0).to_numpy())
+    return lambda row: column[row].as_py()

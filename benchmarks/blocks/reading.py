@@ -42,7 +42,7 @@ SHARDS: Final = "blocks, fixed shards"
 Batches = Iterator[list[dict[str, Any]]]
 
 
-def write_corpus(folder: Path, num_rows: int = NUM_ROWS) -> None:
+def write_corpus(folder: Path, num_rows: int = NUM_ROWS, group_rows: int = GROUP_ROWS) -> None:
     """Writes files of 1,000 to 20,000 rows, so that blocks do not align with row groups."""
     random = np.random.default_rng(0)
     code = b"".join(Path(x).read_bytes() for x in torch_files("*.py", "nn"))
@@ -56,7 +56,7 @@ def write_corpus(folder: Path, num_rows: int = NUM_ROWS) -> None:
         text = pyarrow.array(letters.view(f"S{ROW_BYTES}").ravel()).cast(pyarrow.string())
         table = pyarrow.table({"id": np.arange(start, start + length), "text": text})
         path = folder / f"{start:09}.parquet"
-        parquet.write_table(table, path, row_group_size=GROUP_ROWS, write_statistics=False)
+        parquet.write_table(table, path, row_group_size=group_rows, write_statistics=False)
         start += length
 
 
@@ -73,9 +73,9 @@ class Cost:
 class CountedRows(ParquetRows):
     """Adds the bytes that it reads from its files, after their footers, to its ``cost``."""
 
-    def __init__(self, pattern: str, cache: Path, num_windows: int = 1) -> None:
+    def __init__(self, pattern: str, cache: Path, num_windows: float = 1) -> None:
         self.cost = Cost()
-        super().__init__(pattern, cache=cache, cache_bytes=num_windows * CACHE_BYTES)
+        super().__init__(pattern, cache=cache, cache_bytes=int(num_windows * CACHE_BYTES))
         self.cost.num_bytes = 0
 
     def open(self, path: str) -> BinaryIO:
@@ -103,9 +103,9 @@ class CountedRows(ParquetRows):
         """Reads one row group after the other, without a cache or a sampler."""
         for path, footer in self._footers.items():
             with self.open(path) as file:
-                reader = parquet.ParquetFile(file, metadata=footer)
+                reader = parquet.ParquetFile(file, metadata=footer, pre_buffer=self._is_remote)
                 for number in range(footer.num_row_groups):
-                    table = reader.read_row_group(number)
+                    table = reader.read_row_group(number, use_threads=False)
                     columns = dict(zip(table.column_names, table.columns, strict=True))
                     yield [{k: v[x].as_py() for k, v in columns.items()} for x in range(len(table))]
 

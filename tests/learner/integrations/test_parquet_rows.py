@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+import datetime
 import itertools
+import pickle
 from types import SimpleNamespace
+from unittest import mock
 
+import pyarrow
 import pytest
+from pyarrow import parquet
 from torch.utils.data import DataLoader
 
 from examples.parquet_rows import ParquetRows
@@ -75,3 +80,32 @@ def test_the_workers_of_a_loader_fetch_each_row_group_once(tmp_path):
     assert [x["id"].tolist() for x in loader] == batches
     fetched = (cache / "fetched").read_text().split()
     assert len(set(fetched)) == len(fetched) == 24
+
+
+def test_rows_have_the_values_and_types_that_pyarrow_gives(tmp_path):
+    columns = {
+        "text": ["", "", "naïve ✓", "x", None, "y"],
+        "count": pyarrow.array([2**64 - 1, 0, 1, None, 2, 3], pyarrow.uint64()),
+        "kind": pyarrow.array(list("abacab")).dictionary_encode(),
+        "ids": [[1, 2], [], [3], None, [4], [5]],
+        "day": [datetime.date(2020, 1, 1 + x) for x in range(6)],
+    }
+    parquet.write_table(pyarrow.table(columns), tmp_path / "a.parquet", row_group_size=2)
+    rows = ParquetRows(f"{tmp_path}/*.parquet", cache=tmp_path / "cache", cache_bytes=10**6)
+    assert repr(list(rows)) == repr(parquet.read_table(tmp_path / "a.parquet").to_pylist())
+
+
+def test_a_cache_of_many_files_keeps_its_limit_and_is_seldom_listed(tmp_path):
+    pattern = write_files(tmp_path, [1200])
+    rows = ParquetRows(pattern, cache=tmp_path / "cache", cache_bytes=40 * GROUP_BYTES)
+    with mock.patch.object(rows, "_evict", wraps=rows._evict) as evict:
+        for index in range(0, 1200, 10):
+            assert rows[index]["id"] == index
+            assert sum(x.stat().st_size for x in tmp_path.glob("cache/*.arrow")) <= 40 * GROUP_BYTES
+            assert len(rows._mapped) <= 50
+    assert evict.call_count < 20
+
+
+def test_a_data_set_that_has_read_rows_can_go_to_a_spawned_worker(tmp_path):
+    rows = ParquetRows(write_files(tmp_path, [20]), cache=tmp_path / "cache", cache_bytes=10**6)
+    assert rows[3] == pickle.loads(pickle.dumps(rows))[3]
