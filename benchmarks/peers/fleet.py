@@ -96,10 +96,10 @@ def run_flags(job: Job) -> list[str]:
         # Rounds are not paced, and no learner is dropped when the link changes.
         "sync-interval": 1,
         "push-floor-s": 60,
+        # By default, so short an interval would also make the fragments few and large.
+        # With a shard at each site, each round has a fixed cost in nine processes on one machine.
+        "num-fragments": RECIPES[FAST if job.has_site_shards else job.recipe]["num_fragments"],
     }
-    if job.has_site_shards:
-        # Each round has a fixed cost in nine processes, which share one machine here.
-        settings["num-fragments"] = RECIPES[FAST]["num_fragments"]
     flags = [f"--recipe={job.recipe}", *(f"--{name}={value}" for name, value in settings.items())]
     if job.recipe != CLASSIC:
         return flags
