@@ -36,7 +36,7 @@ def install(hub: Fleet, datacenter: Fleet, num_learners: int, **values: object) 
     datacenter.wait_ready(learner=num_learners)
 
 
-def up(hub: Fleet, datacenter: Fleet, folder: Path, **values: object) -> None:
+def up(hub: Fleet, datacenter: Fleet, folder: Path, /, **values: object) -> None:
     """Does the same for two learners with `diloco up`, and so with the chart's certificates."""
     project = {
         "chart": str(ROOT / "k8s/chart"),
