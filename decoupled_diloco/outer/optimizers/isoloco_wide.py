@@ -26,7 +26,7 @@ SLOPE: Final = 1 / 8
 
 MAX_SIDE: Final = 2048
 """A matrix whose shorter side is longer is flattened in bands. That bounds the cost per element."""
-_NS_AT_MAX_SIDE: Final = 130.0  # from `make bench-flattening`
+_NS_AT_MAX_SIDE: Final = 130.0  # from `make bench-flattening` on a slow processor, a 2 GHz Xeon
 _NS_WHEN_NARROW: Final = 35.0  # the passes over a matrix, which its products then hardly exceed
 
 

@@ -41,7 +41,7 @@ def test_cpu_of_an_outer_optimizer_is_as_recorded(name, row):
 
 
 def test_cpu_of_flattening_is_as_recorded():
-    measured = median(json.loads((RESULTS / "flattening.json").read_text())["layer"])
+    measured = median(json.loads((RESULTS / "flattening-xeon.json").read_text())["layer"])
     planned = OuterOptimizer.named("isoloco-wide").matrix_ns(4096)
     assert planned == pytest.approx(measured, rel=0.15), "update it"
 
