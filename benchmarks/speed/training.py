@@ -103,6 +103,9 @@ class _Runner:
 @click.option(
     "--only-tune", is_flag=True, help="Publish nothing. This needs no torchft and no idle machine."
 )
+@click.option(
+    "--anew", is_flag=True, help="First delete the runs of these systems in these situations."
+)
 @click.option("--jobs", type=click.IntRange(1), default=2, help="Searches at once.")
 @click.option("--slower", type=click.FloatRange(1), default=1.0, help="Factor on a step's time.")
 @click.option("--minutes", type=click.FloatRange(0), default=math.inf, help="End runs by then.")
@@ -113,13 +116,15 @@ def main(
     situation: Sequence[str],
     seed: Sequence[int],
     only_tune: bool,
+    anew: bool,
     jobs: int,
     slower: float,
     minutes: float,
     environments: Path,
 ) -> None:
     """Tunes, measures and publishes."""
-    if not only_tune and not is_possible("training", environments, ["torchft"]):
+    peers = [] if set(system) <= set(plan.OURS) else ["torchft"]
+    if not only_tune and not is_possible("training", environments, peers):
         return
     if not _DATA.exists():
         write_pinned_corpora(_DATA.parent, ())
@@ -131,6 +136,8 @@ def main(
         _search_all(runner, cells, jobs)
         print(Report(ledger.lines()).best_trials())
         return
+    if anew:
+        ledger.forget(cells)
     with ExitStack() as stack:
         stack.callback(lambda: Report(ledger.lines()).publish())  # Also if time runs out.
         _search_all(runner, cells, jobs)

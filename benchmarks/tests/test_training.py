@@ -25,10 +25,11 @@ from benchmarks.training.outer import flattened
 from benchmarks.training.plan import Row
 from benchmarks.training.ratio import Ratio, enclose, interval_of, ratio_at
 from benchmarks.training.report import Report
-from benchmarks.training.testbed import step_figures
+from benchmarks.training.testbed import step_figures, update_steps
 from benchmarks.training.tuning import starts_of, tune
 from decoupled_diloco.outer.optimizers.isoloco_wide import flatten
 from decoupled_diloco.settings import RunSettings
+from decoupled_diloco.v1.tape_pb2 import TapeRecord
 from diloco_fleet.cli import diloco
 from synchronizer_server.cli import cli
 
@@ -88,13 +89,26 @@ def test_torchft_is_given_our_flattening(shape):
     assert (theirs - matrix).norm() < 0.02 * matrix.norm()
 
 
-def test_the_search_moves_both_ways_and_leaves_our_beta_alone():
+def test_the_search_moves_both_ways():
     def loss_of(row):
         rate = row.values["learning_rate"]
         return math.nan if rate > 0.02 else row.values["beta1"] - rate
 
     assert tune(plan.DDP, plan.EQUAL, loss_of) == {"beta1": 0.0, "learning_rate": 0.02}
-    assert tune(plan.DEFAULTS, plan.CRASHING, loss_of) == {"beta1": 0.9, "learning_rate": 0.02}
+
+
+@pytest.mark.parametrize("situation", plan.BARS)
+def test_the_defaults_keep_the_inner_settings_of_data_parallel_training(situation):
+    best = MUON | {"learning_rate": 0.02, "beta1": 0.6, "muon_momentum": 0.7}
+    ours = []
+
+    def loss_of(row):
+        if row.system == plan.DEFAULTS:
+            ours.append(row)
+        return sum(abs(row.values.get(x, 9) - best[x]) for x in best.keys() - {"inner_optimizer"})
+
+    assert tune(plan.DEFAULTS, situation, loss_of) == best
+    assert [x.inner_optimizer for x in ours] == ["adamw", "muon"]
 
 
 @pytest.mark.parametrize("system", plan.SYSTEMS)
@@ -170,6 +184,16 @@ def test_a_bar_is_met_only_by_the_whole_interval_and_a_miss_is_published(tmp_pat
     assert f"DiLoCo (muon) | {len(shares)} | {cells}" in Report(ledger.lines()).bars()
 
 
+def test_the_defaults_have_bars_of_their_own(tmp_path):
+    ledger = Ledger(tmp_path / "runs.jsonl", "text")
+    for seed in plan.JUDGED_SEEDS:
+        ledger.add(Row(plan.TORCHFT, {}, seed=seed), {"loss": -math.log(1.02)})
+        for budget in (1000, 1400):
+            row = Row(plan.DEFAULTS, {}, seed=seed, budget=budget)
+            ledger.add(row, {"loss": -math.log(budget / 1000)})
+    assert "1.02 to 1.02 | 1.05: met | 0.95: **missed**" in Report(ledger.lines()).bars()
+
+
 def test_the_chart_names_each_best_alternative_and_shows_a_lost_row(tmp_path):
     ledger = Ledger(tmp_path / "runs.jsonl", "text")
     for situation, best, share in (plan.EQUAL, plan.TORCHFT, 1.2), (plan.CRASHING, plan.ALONE, 0.6):
@@ -219,6 +243,12 @@ def test_the_command_tunes_then_measures_the_bars_and_repeats_no_run(tmp_path, t
     rows.clear()
     invoke()
     assert not rows
+    monkeypatch.setattr(command, "is_possible", lambda _name, _folder, peers: not peers)
+    alone = "--jobs=1 --system=tuned --situation=equal --seed=4 --anew"
+    output = CliRunner().invoke(command.main, alone, catch_exceptions=False).output
+    assert {(x.system, x.situation, x.seed) for x in rows} == {(plan.TUNED, plan.EQUAL, 4)}
+    assert "| 1 | 1.00 | too few seeds |" in output
+    assert "| 8 | 1.00 | 1.00 to 1.00 | 0.8: **missed** |" in output
 
 
 @pytest.mark.release
@@ -238,6 +268,13 @@ def test_our_trial_keeps_its_budget_also_with_fewer_tensors_than_h(text, monkeyp
     monkeypatch.setattr(FusedTrainee, "descend", lambda *x: steps.append(descend(*x)))
     counted.train(Row(plan.TUNED, {"sync_interval": h}, budget=96), text)
     assert len(steps) / 2 == pytest.approx(96, abs=1)
+
+
+def test_only_updates_that_name_their_push_count_towards_their_steps():
+    record = TapeRecord()
+    for local_step, pushed_step in (0, 0), (5, 4), (7, 5):
+        record.trace.trace.entries.add(local_step=local_step).apply.pushed_step = pushed_step
+    assert update_steps([TapeRecord(), record]) == 1.5
 
 
 def test_goodput_counts_only_steps_within_the_budget(tmp_path):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import asdict
 from pathlib import Path
 from typing import Any, Final
@@ -12,6 +12,7 @@ import click
 
 from benchmarks.harness.journals import Lines, read_lines
 from benchmarks.training.plan import Row
+from decoupled_diloco.files import write_file
 
 MAX_LATE: Final = 0.02
 MAX_DELAY: Final = 5.0
@@ -40,6 +41,15 @@ class Ledger:
     def find(self, row: Row) -> Lines:
         """Returns the runs of a row."""
         return [x for x in self.lines() if Row(**x["row"]) == row]
+
+    def forget(self, cells: Collection[tuple[str, str]]) -> None:
+        """Deletes the runs of these systems in these situations, and keeps their trials."""
+        kept = (
+            line
+            for line in self.lines()
+            if not (row := Row(**line["row"])).seed or (row.system, row.situation) not in cells
+        )
+        write_file(self._path, "".join(f"{json.dumps(line)}\n" for line in kept))
 
     def add(self, row: Row, result: Mapping[str, Any]) -> None:
         """Appends a run."""

@@ -48,6 +48,8 @@ SITUATIONS: Final = {
 }
 BARS: Final = {EQUAL: (1.0, 0.85), CRASHING: (0.8, 0.5)}
 """The required and the intended share of the best alternative's time. They precede the runs."""
+BARS_OF_DEFAULTS: Final = {EQUAL: (1.05, 0.95), CRASHING: (0.9, 0.6)}
+"""The same for `DEFAULTS`."""
 JUDGED_SEEDS: Final = range(1, 9)
 """Of the rows behind a bar. They tell 0.8 from 1.0 even if a ratio's deviation is 0.2."""
 
@@ -210,7 +212,7 @@ def is_measured(system: str, situation: str) -> bool:
 
 def seeds_of(system: str, situation: str) -> range:
     """Returns the seeds of a row. Timed runs are slow, so the close contests get the most."""
-    if situation in BARS and system in {TUNED, *ALTERNATIVES}:
+    if situation in BARS and system in {TUNED, DEFAULTS, *ALTERNATIVES}:
         return JUDGED_SEEDS
     if system in {FLATTENED, FREE_DDP, CLASSIC} and not is_counted(system, situation):
         return JUDGED_SEEDS[:1]

@@ -32,6 +32,7 @@ _FIGURES: Final = {
     "bits": "Bits on the link",
     "participation": "Participation",
     "h": "Measured H",
+    "update_steps": "Steps from a push to its update",
     "unflattened": "Rounds that skipped flattening",
 }
 
@@ -156,9 +157,10 @@ class Report:
         return f"{pace}; {seeds}; {', '.join(dict.fromkeys(map(_commit, runs.values())))}"
 
     def bars(self) -> str:
-        """Judges each of our systems against the `BARS`, whether it meets them or not."""
+        """Judges each of our systems against its bars, whether it meets them or not."""
         rows = []
-        for (situation, bars), system in itertools.product(plan.BARS.items(), plan.OURS):
+        for situation, system in itertools.product(plan.BARS, plan.OURS):
+            bars = (plan.BARS_OF_DEFAULTS if system == plan.DEFAULTS else plan.BARS)[situation]
             if not (ratios := self.ratios(system, situation, plan.ALTERNATIVES)):
                 continue
             rival = self._best(plan.ALTERNATIVES, situation)

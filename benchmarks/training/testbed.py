@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import json
 import os
+import statistics
 import sys
 import tempfile
 import time
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import asdict
 from functools import partial
@@ -26,6 +27,7 @@ from benchmarks.training.hubs import Event, Hubs
 from benchmarks.training.learner import Job
 from benchmarks.training.model import Replica, held_out_loss
 from benchmarks.training.plan import Row
+from decoupled_diloco.v1.tape_pb2 import TapeRecord
 from diloco_fleet.replay.stats import stats_of
 from learner_client import load_published
 from synchronizer_server.tape.reader import Tape
@@ -57,12 +59,23 @@ def step_figures(row: Row, folder: Path) -> dict[str, float]:
     }
 
 
+def update_steps(tape: Iterable[TapeRecord]) -> float:
+    """Returns the mean number of inner steps from the copy for a push to its update.
+
+    It is 0 under the recipe classic, whose updates keep no steps and so name no copy.
+    """
+    entries = (x for record in tape for x in record.trace.trace.entries)
+    steps = [x.local_step - x.apply.pushed_step for x in entries if x.apply.pushed_step]
+    return round(statistics.fmean(steps), 2) if steps else 0.0
+
+
 def _round_figures(tape: Tape) -> dict[str, float]:
     stats = stats_of(tape)
     skipped = sum(x.round.skips_flattening for x in tape)
     return {
         "participation": round(stats.participation or 0, 3),
         "h": round(stats.measured_h or 0, 1),
+        "update_steps": update_steps(tape),
         "unflattened": skipped,
     }
 

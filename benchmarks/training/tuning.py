@@ -1,19 +1,18 @@
 """The one search that tunes every system, with AdamW and with Muon, on seed 0 and without faults.
 
-This project gets only the data-parallel job's rate, except as `TUNED`.
+Except as `TUNED`, this project has no search. It keeps the data-parallel job's inner settings.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, Final
 
 from benchmarks.training import plan
 from benchmarks.training.plan import Row
 from decoupled_diloco.recipes import FAST, RECIPES
-from learner_client.train.settings import TrainSettings
 
 Values = dict[str, Any]
 LossOf = Callable[[Row], float]
@@ -49,8 +48,6 @@ def starts_of(system: str) -> list[Values]:
     """Returns the values from which a system's searches begin. The first has AdamW."""
     if system == plan.TUNED:
         return [_FAST, _FAST | _MUON | {"learning_rate": 0.02}]
-    if system in plan.OURS:
-        return [_INNER, _INNER | _MUON | {"muon_momentum": TrainSettings().muon_momentum}]
     first = _STREAMING if system in plan.STREAMING else _INNER
     return [first, first | _MUON]
 
@@ -69,21 +66,21 @@ def tune_from(start: Values, system: str, situation: str, loss_of: LossOf) -> Ro
     alike = situation if situation == plan.CRASHING else plan.EQUAL
     first = Row(system, start, alike, budget=plan.BUDGETS[alike])
     if system in plan.OURS and system != plan.TUNED:
-        job = _search(replace(first, system=plan.FREE_DDP), ["learning_rate"], loss_of)
+        job = tune_from(start, plan.FREE_DDP, situation, loss_of)
         planned = plan.RECOMMENDED if system == plan.PLANNED else {}
         return replace(first, values=job.values | planned)
     if system == plan.TUNED and first.inner_optimizer == "muon":
         first = replace(first, values=start | _FOR_MUON[alike])
     elif situation == plan.CRASHING:
         first = replace(first, values=tune_from(start, system, plan.EQUAL, loss_of).values)
-    return _search(first, first.values, loss_of)
+    return _search(first, loss_of)
 
 
-def _search(best: Row, names: Collection[str], loss_of: LossOf) -> Row:
+def _search(best: Row, loss_of: LossOf) -> Row:
     """Moves each setting in turn while that lowers the final loss, and the inner rate again."""
     for name in (*_LADDERS, "learning_rate"):
         ladder = _LADDERS[name]
-        for stride in (-1, 1) if name in names else ():
+        for stride in (-1, 1) if name in best.values else ():
             while 0 <= (place := ladder.index(best.values[name]) + stride) < len(ladder):
                 other = replace(best, values=best.values | {name: ladder[place]})
                 if not loss_of(other) < loss_of(best):
