@@ -6,13 +6,19 @@ from collections.abc import Mapping
 from typing import Final
 
 AUTO_RECIPE: Final = "auto"
-"""`FAST`, except that rounds do not flatten once the run has found that it is a fine-tuning."""
+"""`FAST`, except that rounds do not flatten a fine-tuning, or what Muon has flattened."""
 FAST: Final = "fast"
 FINETUNE: Final = "finetune"
 CLASSIC: Final = "classic"
 
 WIDE_OPTIMIZERS: Final = ("isoloco-dense", "isoloco-wide")
 """The outer optimizers that flatten whole matrices. The rates of `FAST` suit both."""
+
+MOST_MUON_LEARNERS: Final = 2
+"""Up to this number, flattening the merge of Muon's steps raises the loss or gains nothing.
+
+With four or eight learners, it lowers the loss of a long run.
+"""
 
 LONG_INTERVAL: Final[Mapping[str, int]] = {"sync_interval": 24, "num_fragments": 24}
 """The paper's H and P. They replace a recipe's at the first join, if the hub's memory needs it."""

@@ -163,6 +163,8 @@ def test_the_papers_table_measures_the_required_bar_first_and_confirms_a_search_
     assert {x.learning_rate for x in reported} == {0.0141}
     confirmed = [x for x in reported if x.learners and x.trial().run.num_fragments != 12]
     assert [value_of(x, "inner_optimizer") for x in confirmed] == ["muon"] * 2
+    plain = [x for x in reported if x.learners and value_of(x, "outer_optimizer") == "nesterov"]
+    assert [(x.learners, value_of(x, "inner_optimizer")) for x in plain] == [(2, "muon")] * 2
     text = paper_markdown(survey(PAPER, results)[0])
     assert "failures | Muon | 0.5 | 0.30 | 0.30, 0.30 | met |" in text
     assert "data-parallel | Muon | 1 | 2.00 | 2.00, 2.00 | **missed** |" in text

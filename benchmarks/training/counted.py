@@ -15,7 +15,7 @@ from benchmarks.paper.training import merging_of
 from benchmarks.training.model import Replica
 from benchmarks.training.outer import fragments_of, outer_optimizer
 from benchmarks.training.plan import OURS, STREAMING, Row
-from decoupled_diloco.recipes import FAST, RECIPES
+from decoupled_diloco.recipes import FAST, FINETUNE, MOST_MUON_LEARNERS, RECIPES
 
 _DELAYS: Final = {2: 1, 8: 2}
 """By the number of learners, the steps from a push to its update. Crashes put them out of phase."""
@@ -51,7 +51,9 @@ def _lockstep(row: Row, data: Path) -> Tensor:
     """Runs our synchronizer's core and merge, with updates as late as in a timed run."""
     num_steps = len(_times(row))
     setup = replace(row, budget=num_steps).setup(data, row.batch(0))
-    given = {"recipe": FAST} | row.run_settings
+    # The core alone does not know the recipe auto's decisions.
+    is_left_to_muon = row.inner_optimizer == "muon" and row.num_learners <= MOST_MUON_LEARNERS
+    given = {"recipe": FINETUNE if is_left_to_muon else FAST} | row.run_settings
     recipe = given["recipe"]
     run = replace(setup.run, **{**merging_of(recipe), **RECIPES[recipe], **given})
     fleet = _TimedFleet(replace(setup, run=run), delay=_DELAYS[row.num_learners])

@@ -32,6 +32,8 @@ def join(job: Job, replica: Replica) -> Member:
         recover=job.row.values.get("recover"),
         _environ={"DILOCO_SITE": RELAYED_SITE} if is_relayed else {},
     )
+    # The inner step is in C, so there is no optimizer for the learner to recognize.
+    learner._probe.uses_muon = job.row.inner_optimizer == "muon"
     job.finish_start_up()
     learner.__enter__()
     return Member(lambda now: learner.step(num_tokens=replica.trainee.step(now)))

@@ -1087,6 +1087,7 @@ class TrainingSignals(_message.Message):
     FIRST_OPENING_FIELD_NUMBER: _builtins.int
     EPOCHS_FIELD_NUMBER: _builtins.int
     STEPS_LEFT_FIELD_NUMBER: _builtins.int
+    USES_MUON_FIELD_NUMBER: _builtins.int
     learning_rate: _builtins.float
     """The highest learning rate of the step; absent if it is unknown."""
     epochs: _builtins.float
@@ -1095,6 +1096,8 @@ class TrainingSignals(_message.Message):
     """
     steps_left: _builtins.int
     """Inner steps until the limit of the learner's trainer; absent if it has stated none."""
+    uses_muon: _builtins.bool
+    """True if Muon, or another optimizer that flattens its own steps, trains most of the matrices."""
     @_builtins.property
     def opening(self) -> Global___BatchOpening:
         """The first batches of this process; absent until they are known."""
@@ -1111,10 +1114,11 @@ class TrainingSignals(_message.Message):
         first_opening: Global___BatchOpening | None = ...,
         epochs: _builtins.float | None = ...,
         steps_left: _builtins.int | None = ...,
+        uses_muon: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_epochs", b"_epochs", "_learning_rate", b"_learning_rate", "_steps_left", b"_steps_left", "epochs", b"epochs", "first_opening", b"first_opening", "learning_rate", b"learning_rate", "opening", b"opening", "steps_left", b"steps_left"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_epochs", b"_epochs", "_learning_rate", b"_learning_rate", "_steps_left", b"_steps_left", "epochs", b"epochs", "first_opening", b"first_opening", "learning_rate", b"learning_rate", "opening", b"opening", "steps_left", b"steps_left"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_epochs", b"_epochs", "_learning_rate", b"_learning_rate", "_steps_left", b"_steps_left", "epochs", b"epochs", "first_opening", b"first_opening", "learning_rate", b"learning_rate", "opening", b"opening", "steps_left", b"steps_left", "uses_muon", b"uses_muon"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__epochs: _TypeAlias = _typing.Literal["epochs"]  # noqa: Y015
     _WhichOneofArgType__epochs: _TypeAlias = _typing.Literal["_epochs", b"_epochs"]  # noqa: Y015

@@ -27,6 +27,7 @@ class Signals(NamedTuple):
         loaders: None if the script has given ``batches`` no loader.
         epochs: passes over the data shard; 0 in the first one if its length is unknown.
         steps_left: the steps until the trainer's limit, if it has one.
+        uses_muon: whether Muon or one of its kind trains most of the matrices.
     """
 
     learning_rate: float | None = None
@@ -35,6 +36,7 @@ class Signals(NamedTuple):
     loaders: LoaderNotes | None = None
     epochs: float | None = None
     steps_left: int | None = None
+    uses_muon: bool = False
 
 
 @frequent

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+import re
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Final
 
 import torch
@@ -24,6 +25,8 @@ _KNOWN_LIBRARIES: Final = (
     *("torch", "torchao", "torchtitan", "accelerate"),
     *("lightning", "lightning_fabric", "pytorch_lightning"),
 )
+_MUON_NAMES: Final = re.compile("muon|dion")
+"""Optimizers that flatten the singular values of each step, such as AdaMuon and NorMuon."""
 
 
 def wrapped_by(optimizer: Optimizer) -> list[Optimizer]:
@@ -79,3 +82,27 @@ def parameters_of(optimizer: Optimizer) -> Iterator[torch.Tensor]:
     """Yields the tensors in all parameter groups."""
     for group in getattr(optimizer, "param_groups", ()):
         yield from group["params"]
+
+
+def uses_muon(optimizers: Iterable[Optimizer]) -> bool:
+    """Whether Muon or one of its kind trains most of the matrices.
+
+    Matrices count alike, because a small model's embedding may outweigh all its layers.
+    """
+    layers = (x for each in optimizers for x in layers_of(each) if not wrapped_by(x))
+    verdicts = [
+        _is_muon(layer, group)
+        for layer in layers
+        for group in getattr(layer, "param_groups", ())
+        for tensor in group["params"]
+        if tensor.dim() > 1 and tensor.requires_grad
+    ]
+    return sum(verdicts) > len(verdicts) / 2
+
+
+def _is_muon(optimizer: Optimizer, group: Mapping[str, Any]) -> bool:
+    """One class may leave some groups to AdamW, so what a group says comes first."""
+    if "use_muon" in group:
+        return bool(group["use_muon"])
+    names = group.get("algorithm") or " ".join(x.__name__ for x in type(optimizer).__mro__)
+    return bool(_MUON_NAMES.search(str(names).lower()))

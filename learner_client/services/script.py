@@ -14,6 +14,7 @@ from decoupled_diloco.errors import Reason
 from decoupled_diloco.values.fingerprints import Opening
 from learner_client.core.reports import LoaderNotes, Signals
 from learner_client.data.position import DataPosition
+from learner_client.model.optimizers import uses_muon
 from learner_client.options import LearnerOptions
 from learner_client.services.watchdog import Watchdog
 from learner_client.session import Session
@@ -36,6 +37,7 @@ class LoopProbe:
         recorded_epochs: passes over the data to report instead of the loaders'.
         steps_left: the steps until a trainer's limit, if it has one.
         opening: the first batches of this process, if they are known.
+        uses_muon: see `Signals`.
     """
 
     def __init__(self, position: DataPosition, optimizers: Sequence[Optimizer] = ()) -> None:
@@ -43,6 +45,7 @@ class LoopProbe:
         self.recorded_epochs: float | None = None
         self.steps_left: int | None = None
         self.opening: Opening | None = None
+        self.uses_muon = uses_muon(optimizers)
         self._position = position
         self._optimizers = optimizers
 
@@ -56,7 +59,7 @@ class LoopProbe:
         epochs = self._position.num_passes if self.recorded_epochs is None else self.recorded_epochs
         first = self._position.first_opening
         first = None if first == self.opening else first
-        return Signals(rate, self.opening, first, loaders, epochs, self.steps_left)
+        return Signals(rate, self.opening, first, loaders, epochs, self.steps_left, self.uses_muon)
 
     def read_rate(self) -> float | None:
         """Returns the groups' highest rate. It skips rates on a GPU, to avoid waiting for it."""

@@ -102,4 +102,5 @@ def _signals_message(signals: Signals) -> synchronizer_pb2.TrainingSignals:
         first_opening=first_opening,
         epochs=signals.epochs,
         steps_left=signals.steps_left,
+        uses_muon=signals.uses_muon,
     )

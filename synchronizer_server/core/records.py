@@ -119,7 +119,7 @@ class Extensions:
         term_ends: the term and last global step of each recent term that this record descends from.
         fine_tuned_from: the first round of the last fine-tuning in the run or an ancestor, or 0.
         corpus: the start of the hash of the shipped trainer's corpus; empty for a user's script.
-        flattening: the run and recipe for which the hub was judged, and what it lacked to flatten.
+        flattening: the run and recipe for which flattening was decided, and what ruled it out.
         scripts: the digest of each recent script, and the global step at which it first joined.
         losses: the end of the training loss, as rows of `Point` with None for NaN.
         unknown: the JSON text of whatever a later release has added, by its key.

@@ -24,11 +24,15 @@ logger = logging.getLogger(__name__)
 _CORPUS_DIGITS: Final = 16
 
 
+def is_flattening_open(run: RunSettings) -> bool:
+    """Whether the operator has left it to the run to find out if flattening suits it."""
+    has_own_optimizer = run.outer_optimizer == RECIPES[AUTO_RECIPE]["outer_optimizer"]
+    return run.recipe == AUTO_RECIPE and has_own_optimizer
+
+
 def spares_flattening(state: CoreState) -> bool:
     """Whether rounds take the plain step, because the recipe leaves that to a fine-tuning."""
-    run = state.settings
-    has_own_optimizer = run.outer_optimizer == RECIPES[AUTO_RECIPE]["outer_optimizer"]
-    return run.recipe == AUTO_RECIPE and has_own_optimizer and state.extensions.fine_tuned_from > 0
+    return is_flattening_open(state.settings) and state.extensions.fine_tuned_from > 0
 
 
 class FineTuning:

@@ -1,6 +1,7 @@
 """Decides once whether a run flattens its rounds, and holds the run to that.
 
-The first round that knows the fleet's pace decides. Every record repeats the decision, so it
+The first round decides if the recipe leaves the flattening to the learners' Muon. Otherwise the
+first round that knows the fleet's pace judges the hub. Every record repeats the decision, so it
 outlasts failovers, restarts and restores. Only a branch or another recipe decides anew. A run that
 flattens takes plain steps only while that is impossible, as when its shards have lost each other.
 """
@@ -13,16 +14,18 @@ from typing import Final
 
 from decoupled_diloco.errors import Reason
 from decoupled_diloco.layout import Layout
-from decoupled_diloco.recipes import AUTO_RECIPE, FAST
+from decoupled_diloco.recipes import AUTO_RECIPE, FAST, MOST_MUON_LEARNERS
 from decoupled_diloco.settings import RunSettings
 from synchronizer_server.capacity.flattening import FlatteningBudget, Hub
 from synchronizer_server.leader.dependencies import Dependencies
-from synchronizer_server.leader.fine_tuning import spares_flattening
+from synchronizer_server.leader.fine_tuning import is_flattening_open, spares_flattening
 from synchronizer_server.merge.flattening import may_skip_flattening
 
 logger = logging.getLogger(__name__)
 
 _PLAIN_STEPS: Final = "rounds take Nesterov's plain step, which learns less per token, because "
+_BY_MUON: Final = "the learners used Muon"
+"""Stands in the records in place of what the hub lacks, so the text must not change."""
 
 
 class Flattening:
@@ -32,6 +35,11 @@ class Flattening:
         self._deps = deps
         self._budget: FlatteningBudget | None = None
         self._problem = ""
+        self._muon_claims: set[bool] = set()
+
+    def on_step(self, *, uses_muon: bool) -> None:
+        """Records what a report says about its learner's inner optimizer."""
+        self._muon_claims.add(uses_muon)
 
     def estimate(self, layout: Layout, settings: RunSettings) -> None:
         """Estimates what flattening will cost. Call it in a runner, before the term's first round.
@@ -52,6 +60,11 @@ class Flattening:
         budget = self._budget
         assert budget is not None, "it was estimated when the layout became known"
         lack = self._decide(budget, hub)
+        if lack == _BY_MUON:
+            if self._problem != lack:
+                self._problem = lack
+                logger.info("Muon flattens the steps, so only --recipe fast would flatten rounds")
+            return True
         if lack:
             other = FAST if deps.settings.recipe == AUTO_RECIPE else AUTO_RECIPE
             problem = f"when the run began, {lack}. Resuming with --recipe {other} decides anew"
@@ -63,14 +76,23 @@ class Flattening:
         return bool(problem) or (lack is None and budget.is_long(fragment, hub))
 
     def _decide(self, budget: FlatteningBudget, hub: Hub) -> str | None:
-        """Returns what the hub lacked at the decision, if anything; None before the decision."""
+        """Returns what has ruled out flattening, if anything; None before the decision."""
         state = self._deps.core.state
         scope = f"{state.settings.run_id} {state.settings.recipe}"
-        if state.extensions.flattening[0] != scope:
-            if not (period_s := state.pace.opening_interval_s()):
+        decided_for, lack = state.extensions.flattening
+        is_overridden = lack == _BY_MUON and not is_flattening_open(state.settings)
+        if decided_for != scope or is_overridden:
+            if self._is_left_to_muon(state.settings):
+                lack = _BY_MUON
+            elif period_s := state.pace.opening_interval_s():
+                lack = budget.find_lack(hub, period_s)
+            else:
                 return None
-            lack = budget.find_lack(hub, period_s)
             state.extensions = replace(state.extensions, flattening=(scope, lack))
             if not lack:
                 logger.info("the hub can flatten, so the run does, however busy the hub gets")
-        return state.extensions.flattening[1]
+        return lack
+
+    def _is_left_to_muon(self, run: RunSettings) -> bool:
+        is_small = run.num_learners <= MOST_MUON_LEARNERS
+        return is_flattening_open(run) and is_small and self._muon_claims == {True}

@@ -68,6 +68,7 @@ async def _read(
                     engine.curves.on_loss(stream.learner_id, step.loss)
                 engine.curves.chronicler.on_step(event)
                 engine.fine_tuning.observe(is_claimed=step.is_fine_tuning)
+                engine.rounds.flattening.on_step(uses_muon=step.signals.uses_muon)
                 engine.health.on_step(event, step.signals if step.HasField("signals") else None)
                 if step.HasField("loaders"):
                     engine.positions.keep(stream.learner_id, step.loaders)

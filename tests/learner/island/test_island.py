@@ -98,6 +98,13 @@ def test_an_island_seeds_pushes_and_is_updated_like_the_plain_model(job, kind, e
         torch.testing.assert_close(computed, model(cases.TOKENS))
 
 
+def test_an_island_reports_that_it_uses_muon(job):
+    with joined(job, "fsdp", cases.enter_with_muon) as server:
+        job.run(cases.step)
+        server.wait(lambda: server.service.steps, PATIENCE_S)
+        assert server.service.steps[0].signals.uses_muon
+
+
 @pytest.mark.each_value
 @pytest.mark.parametrize("kind", ["ddp", "fsdp", "hsdp", "columns"])
 @pytest.mark.parametrize("device", ["cpu", "gpu", "moved after the push"])

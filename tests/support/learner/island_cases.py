@@ -110,6 +110,13 @@ def enter(kind: str, options: dict) -> list:
     return now.island.rank_shard
 
 
+def enter_with_muon(kind: str, options: dict) -> None:
+    now.model = spread(kind)
+    now.optimizer = torch.optim.SGD([{"params": now.model.parameters(), "use_muon": True}], lr=0.01)
+    state = OptimizerState(now.model, now.optimizer)
+    now.island = Island(now.model, learner_id="island", inner_state=state, **options).__enter__()
+
+
 def half_in_master(name: str, parameter: nn.Parameter) -> Placement:
     """Two ranks have the master weights of each half, which the other two only receive."""
     middle = parameter.numel() // 2

@@ -1,0 +1,83 @@
+"""A run of one or two learners leaves the flattening to their Muon, and keeps that decision."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from unittest import mock
+
+import pytest
+import torch
+from torch import nn
+
+from decoupled_diloco.outer.optimizers import isoloco_wide
+from tests.support.synchronizer.branch_kit import settings
+from tests.support.synchronizer.shard_kit import running
+
+pytestmark = pytest.mark.asyncio
+
+NUM_ROUNDS = 4
+LINE = "Muon flattens the steps"
+
+
+class Muon(torch.optim.SGD):
+    """The name is all that counts, and older releases of PyTorch have no Muon."""
+
+
+def train(hub, kinds):
+    with contextlib.ExitStack() as stack:
+        sites = []
+        for number, kind in enumerate(kinds):
+            model = nn.Sequential(*(nn.Linear(8, 8, bias=False) for _ in range(4)))
+            optimizer = kind(model.parameters(), 0.01)
+            learner = hub.learner(model, f"site-{number}", optimizer=optimizer, tokens_per_step=1)
+            sites.append((model, optimizer, stack.enter_context(learner)))
+        goal = learner.global_step + NUM_ROUNDS
+        while not learner.wait_synced(0.01, global_step=goal):
+            for model, optimizer, _ in sites:
+                optimizer.zero_grad()
+                model(torch.randn(4, 8)).square().mean().backward()
+                optimizer.step()
+
+
+async def is_flattened(store, kinds, *, num_shards=1, **values):
+    """Begins a term, and trains a few rounds with one learner for each kind of optimizer."""
+    run = settings("run", num_learners=len(kinds), quorum=len(kinds), **values)
+    with mock.patch.object(isoloco_wide, "flatten", wraps=isoloco_wide.flatten) as flatten:
+        async with running(store, num_shards, run) as hub:
+            await asyncio.to_thread(train, hub, kinds)
+    return flatten.called
+
+
+@pytest.mark.parametrize(
+    ("kinds", "values", "expected"),
+    [
+        ([Muon] * 2, {}, False),
+        ([Muon], {"num_shards": 2}, False),
+        ([Muon] * 3, {}, True),
+        ([Muon, torch.optim.SGD], {}, True),
+    ],
+    ids=["two", "on shards", "three", "mixed"],
+)
+async def test_rounds_are_flattened_unless_a_few_learners_all_use_muon(
+    kinds, values, expected, tmp_path, caplog
+):
+    caplog.set_level("INFO")
+    assert await is_flattened(tmp_path, kinds, **values) == expected
+    assert caplog.text.count(LINE) == (not expected)
+    assert "FLATTENING_SKIPPED" not in caplog.text
+
+
+@pytest.mark.parametrize("flag", [{"recipe": "fast"}, {"outer_optimizer": "isoloco-wide"}], ids=str)
+async def test_later_terms_keep_the_decision_until_a_flag_overrides_it(flag, tmp_path, caplog):
+    caplog.set_level("INFO")
+    assert not await is_flattened(tmp_path, [Muon])
+    assert not await is_flattened(tmp_path, [torch.optim.SGD])
+    assert await is_flattened(tmp_path, [Muon], **flag)
+    assert caplog.text.count(LINE) == 2
+
+
+async def test_a_run_that_has_flattened_goes_on_when_its_learners_claim_muon(tmp_path):
+    """Learners of earlier releases claim nothing, so an upgrade looks like this."""
+    assert await is_flattened(tmp_path, [torch.optim.SGD])
+    assert await is_flattened(tmp_path, [Muon])
