@@ -354,4 +354,5 @@ def test_the_planned_row_has_the_settings_of_diloco_plan(tmp_path):
     assert bool(planned["sizing"]["site"]) == row.values["relay"]
     given = dict(x.split("=") for x in synchronizer_flags(row, tmp_path) if "=" in x)
     del given["--address"], given["--store"]
+    assert int(given.pop("--num-fragments")) == planned["recommended"]["num_fragments"]
     assert {name: x for name, x in given.items() if not name.endswith("-s")} == recommended

@@ -147,7 +147,7 @@ class Row:
         if self.system == CLASSIC:
             return {"recipe": "classic"}
         given = {x: value for key, value in self.values.items() for x in _OUR_SETTINGS.get(key, ())}
-        return {"recipe": "fast", **given} if given else {}
+        return {"recipe": "fast", **given} if self.system == TUNED else given
 
     def site_of(self, learner: int) -> int:
         """Returns 0 for the hub's site, and 1 for the other."""
