@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from typing import Final
@@ -21,6 +22,9 @@ _STATE_STYLES: Final = {
     "drained": "dim", "quarantine": "red", "stalled": "red", "starting": "yellow",
 }  # fmt: skip
 HAS_LEFT: Final = ("left", "drained")
+_AWAY: Final = (*HAS_LEFT, "gone", "disconnected")
+_MAX_AWAY: Final = 32
+"""A run remembers every id. Thousands of rows would bury the others, and take seconds to draw."""
 _NUMBERS: Final = (
     "step",
     "loss",
@@ -53,6 +57,8 @@ _UNBOUNDED: Final = 100_000
 class LearnerTable:
     """One row per learner. On a narrow terminal it drops columns rather than truncate values.
 
+    Of many learners that are away, it shows those that were heard last, and counts the others.
+
     Attributes:
         status: the synchronizer's answer.
         processes: state of every process as the supervisor sees it, with its restarts.
@@ -75,21 +81,28 @@ class LearnerTable:
             leave.remove("release")
         elif len(releases) > 1:  # It shows how far an upgrade is.
             leave.sort(key=lambda name: name == "release")
-        table = self._table(shown)
+        away = [x for x in self.status.learners if x.state in _AWAY]
+        unwatched = (x for x in away if x.learner_id not in self.processes)
+        earlier = sorted(unwatched, key=lambda x: x.heard_seconds_ago)[_MAX_AWAY:]
+        hidden = {x.learner_id for x in earlier}
+        known = {x.learner_id: x for x in self.status.learners if x.learner_id not in hidden}
+        table = self._table(known, shown)
         wide = options.update(max_width=_UNBOUNDED)
         while leave and Measurement.get(console, wide, table).maximum > options.max_width:
             shown.remove(leave.pop(0))
-            table = self._table(shown)
+            table = self._table(known, shown)
         yield table
+        if counts := Counter(x.state for x in earlier):
+            states = ", ".join(f"{count:,} {state}" for state, count in counts.most_common())
+            yield Text(f"earlier learners: {states}; `diloco status --json` lists them", "dim")
 
-    def _table(self, shown: Collection[str]) -> Table:
+    def _table(self, known: Mapping[str, admin_pb2.LearnerStatus], shown: Collection[str]) -> Table:
         table = Table(box=None, pad_edge=False, header_style="bold", padding=(0, 1, 0, 0))
-        sites = {x.learner_id: x.site for x in self.status.learners if x.site}
+        sites = {x.learner_id: x.site for x in known.values() if x.site}
         for name in ("site", "learner", "state") if sites else ("learner", "state"):
             table.add_column(name, overflow="fold")
         for name in shown:
             table.add_column(name, justify="right", no_wrap=True)
-        known = {learner.learner_id: learner for learner in self.status.learners}
         names = [*known, *(n for n in self.processes if n not in known and n.startswith("learner"))]
         for name in sorted(names, key=lambda x: (natural(sites.get(x, "")), natural(x))):
             who = [literal(sites.get(name, "-")), literal(name)] if sites else [literal(name)]

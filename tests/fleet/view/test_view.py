@@ -150,6 +150,21 @@ def test_learners_stand_in_the_order_of_their_numbers_also_before_they_have_join
     assert "waiting" in text[positions[2] :].splitlines()[0]
 
 
+def test_of_many_learners_that_are_away_only_those_heard_last_have_a_row() -> None:
+    def learner(name: str, state: str, age_s: float) -> admin_pb2.LearnerStatus:
+        return admin_pb2.LearnerStatus(learner_id=name, state=state, heard_seconds_ago=age_s)
+
+    pods = [learner(f"pod-{x}", "left" if x % 4 else "gone", x) for x in range(1032)]
+    others = [learner("silent", "live", 5000), learner("learner-0", "gone", 5000)]
+    console = Console(file=io.StringIO(), width=120)
+    answer = admin_pb2.GetStatusResponse(learners=[*reversed(pods), *others])
+    console.print(LearnerTable(answer, {"learner-0": ("waiting", 1)}))
+    _, *rows, rest = console.file.getvalue().splitlines()
+    names = [row.split()[0] for row in rows]
+    assert names == ["learner-0", *(f"pod-{x}" for x in range(32)), "silent"]
+    assert rest.startswith("earlier learners: 750 left, 250 gone;")
+
+
 def test_unreachable_synchronizer_is_shown_without_an_error() -> None:
     away = scene(away_s=75.0)
     assert "synchronizer unreachable for 1:15, learners keep training" in drawn(away)
