@@ -11,6 +11,7 @@ import click
 
 from decoupled_diloco.config.flags import CONTEXT_SETTINGS
 from decoupled_diloco.config.loading import cli_errors
+from diloco_fleet.commands.importing import importing
 
 _SECTIONS: Final[Mapping[str, Mapping[str, str]]] = {
     "Everyday commands": {
@@ -64,7 +65,8 @@ class _Commands(click.Group):
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         if cmd_name not in COMMANDS:
             return None
-        module = importlib.import_module(f"diloco_fleet.commands.{cmd_name}")
+        with importing():
+            module = importlib.import_module(f"diloco_fleet.commands.{cmd_name}")
         command: click.Command = module.command
         return command
 

@@ -17,6 +17,7 @@ from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.storage import objects
 from decoupled_diloco.values.urls import Url, path_or_url
 from diloco_fleet.admin.target import RUN_HELP, find_place, fleet_options, open_target
+from diloco_fleet.commands.importing import importing
 from diloco_fleet.run_files import RunFiles
 
 if TYPE_CHECKING:
@@ -148,9 +149,9 @@ def command(
     out = path_or_url(target)
     if isinstance(out, Url):
         objects.sizes(out)  # Reveals a bad URL or bad credentials before the model is read.
-    # Imported late, so that --help does not import torch.
-    from learner_client.published.export import write_export
-    from learner_client.published.sources import open_published
+    with importing():  # Late, so that --help does not import torch.
+        from learner_client.published.export import write_export
+        from learner_client.published.sources import open_published
 
     scratch = out if isinstance(out, Path) else Path(tempfile.gettempdir())
     with _showing_progress(), ExitStack() as stack:
