@@ -12,6 +12,7 @@ from contextlib import closing
 from dataclasses import dataclass
 from typing import IO, Any, Final
 
+import msgspec
 import numpy as np
 
 from decoupled_diloco.errors import Reason, UsageError
@@ -232,12 +233,20 @@ def _json_lines(file: DataFile, lines: Iterable[str]) -> _Rows:
         # Concatenated files leave byte-order marks at the start of a line.
         if content := line.lstrip("\ufeff").strip():
             try:
-                record = _DECODER.decode(content)
+                record = _decode_line(content)
             except (ValueError, RecursionError) as error:
                 if content[0] in "{\0" and not line.endswith("\n"):
                     raise IncompleteFileError(file.name, f"line {number} is cut off") from error
                 record = BadRecord(f"is not JSON ({getattr(error, 'msg', error)})")
             yield f"line {number}", _checked(record)
+
+
+def _decode_line(line: str) -> object:
+    """Tries msgspec, which is much faster than ``json``, but refuses some of what that accepts."""
+    try:
+        return msgspec.json.decode(line)
+    except (ValueError, msgspec.DecodeError):
+        return _DECODER.decode(line)
 
 
 def _has_plain_quotes(file: DataFile) -> bool:

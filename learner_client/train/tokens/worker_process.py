@@ -18,7 +18,7 @@ import threading
 import traceback
 from contextlib import suppress
 from pathlib import Path
-from typing import IO, Any
+from typing import IO, Any, Final
 
 import msgspec
 import numpy as np
@@ -28,6 +28,8 @@ from learner_client.train.sources.reading import Reading
 from learner_client.train.sources.streams import OnBytes, read_errors
 from learner_client.train.tokenizer import load_tokenizer
 from learner_client.train.tokens.parts import Task, run_task
+
+_PROGRESS_BYTES: Final = 1 << 20
 
 
 class WorkerProcess:
@@ -124,8 +126,22 @@ def _serve(requests: queue.SimpleQueue[bytes], replies: IO[bytes], folder: Path)
     reading = Reading(**json.loads(requests.get()) | {"tokenizer": tokenizer})
     while True:
         task = _decode_task(requests.get())
-        run_task(task, reading, folder, lambda x: _send(replies, ["progress", x]))
+        run_task(task, reading, folder, _make_reporter(replies))
         _send(replies, ["done"])
+
+
+def _make_reporter(replies: IO[bytes]) -> OnBytes:
+    """Reports progress in large steps. A message for each read would cost more than the read."""
+    num_unreported = 0
+
+    def report(num_bytes: int) -> None:
+        nonlocal num_unreported
+        num_unreported += num_bytes
+        if num_unreported >= _PROGRESS_BYTES:
+            _send(replies, ["progress", num_unreported])
+            num_unreported = 0
+
+    return report
 
 
 def _main() -> None:

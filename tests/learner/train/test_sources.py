@@ -250,6 +250,13 @@ def test_a_bad_record_is_skipped_and_counted(tmp_path, folder, read, *, line, pr
     assert summary.first_bad_record.startswith(f"line {number} of {path}/a.jsonl {problem}")
 
 
+@pytest.mark.parametrize("value", [b"NaN", b"1e999", b'"a\tb"', b'"\\ud800"', b'"na\xefve"'])
+def test_a_record_counts_whatever_its_other_fields_hold(folder, read, value):
+    lines = LINES.replace(b'{"', b'{"other": ' + value + b', "')
+    assert lines != LINES
+    assert bytes(read(folder({"a.jsonl": lines}))) == CORPUS
+
+
 @pytest.mark.parametrize(
     ("num_good", "num_bad", "options", "is_refused"),
     [
