@@ -89,17 +89,35 @@ class BlockOrder:
     def __getitem__(self, position: int) -> int:
         if not 0 <= position < self._length:
             raise IndexError(position)
-        if position >= self._short.stop:
-            position -= len(self._short)
-        elif position >= self._short.start:
+        if self._short.start <= position < self._short.stop:
             number, offset = divmod(
                 self._short_order[position - self._short.start], self._block_size
             )
             return self._spare_blocks[number] * self._block_size + offset
+        blocks, number, offset = self._locate(position)
+        block, shift = blocks[number]
+        return block * self._block_size + (offset + shift) % self._block_size
+
+    def find(self, positions: range) -> list[int]:
+        """Returns the samples at consecutive positions of the epoch, faster than indexing does."""
+        size = self._block_size
+        samples: list[int] = []
+        while rest := positions[len(samples) :]:
+            if rest.start in self._short:
+                samples.append(self[rest.start])
+                continue
+            blocks, number, offset = self._locate(rest.start)
+            turn = blocks[number : number + len(rest)]
+            samples += [block * size + (offset + shift) % size for block, shift in turn]
+        return samples
+
+    def _locate(self, position: int) -> tuple[list[tuple[int, int]], int, int]:
+        """Returns the blocks of a position's full window, its block's number, and its offset."""
+        if position >= self._short.stop:
+            position -= len(self._short)
         window, within = divmod(position, self._block_size * self._open_blocks)
         turn, number = divmod(within, self._open_blocks)
-        block, shift = self._blocks_of(window)[number]
-        return block * self._block_size + (self._offset_of(turn) + shift) % self._block_size
+        return self._blocks_of(window), number, self._offset_of(turn)
 
     def _choose_blocks(self, window: int) -> list[tuple[int, int]]:
         """Returns the blocks of a full window in the order of their turns, each with a shift.

@@ -5,10 +5,11 @@ from __future__ import annotations
 import contextlib
 import functools
 import time
-from bisect import bisect_right
 from collections import Counter
 from collections.abc import Callable, Iterator
 from typing import Final, TypeVar
+
+import numpy as np
 
 from decoupled_diloco.errors import Reason, UsageError
 from learner_client.data.leased_data import LeasedData, check_not_in_worker
@@ -42,15 +43,18 @@ class BlockDealer:
         """Returns the next batch in its new order, or as it is if no source has blocks."""
         if mixture is None or not any(x.block_size for x in mixture.sources):
             return samples
-        keys = []
-        for _, index in samples:
-            source = mixture.sources[bisect_right(mixture.offsets, index) - 1]
-            turn = self._num_dealt[source.name]
-            self._num_dealt[source.name] += 1
-            if source.block_size:
-                turn %= source.open_blocks
-            keys.append(turn * _GOLDEN_STEP % 1)
-        return [sample for _, sample in sorted(zip(keys, samples, strict=True))]
+        indices = np.array([index for _, index in samples], np.int64)
+        numbers = np.searchsorted(mixture.offsets, indices, side="right") - 1
+        turns = np.empty_like(indices)
+        for number in set(numbers.tolist()):
+            source = mixture.sources[number]
+            [places] = np.nonzero(numbers == number)
+            counts = self._num_dealt[source.name] + np.arange(len(places))
+            self._num_dealt[source.name] += len(places)
+            turns[places] = counts % source.open_blocks if source.block_size else counts
+        epochs = np.array([epoch for epoch, _ in samples], np.int64)
+        order = np.lexsort((indices, epochs, turns * _GOLDEN_STEP % 1))
+        return [samples[x] for x in order.tolist()]
 
 
 class IslandData:

@@ -12,7 +12,7 @@ from typing import Final
 
 from decoupled_diloco.values.data_sources import DataSource
 from decoupled_diloco.values.growth import LastGrowth
-from learner_client.data.order import make_order
+from learner_client.data.order import BlockOrder, make_order
 
 Index = tuple[int, int]
 """The epoch, counted from 0, and a sample's index within it."""
@@ -124,9 +124,12 @@ class _EpochOrder:
             number, start = divmod(rest.start, length)
             epoch = self._first_epoch + number
             run = range(start, min(start + len(rest), length))
-            indices = map(self._shuffle(epoch).__getitem__, run) if self._source.seed else run
-            samples += zip(repeat(epoch), indices)
+            samples += zip(repeat(epoch), self._shuffled(epoch, run) if self._source.seed else run)
         return samples
+
+    def _shuffled(self, epoch: int, run: range) -> Iterable[int]:
+        order = self._shuffle(epoch)
+        return order.find(run) if isinstance(order, BlockOrder) else map(order.__getitem__, run)
 
 
 class _GrownOrder:

@@ -10,7 +10,7 @@ import pytest
 
 from decoupled_diloco.values.data_sources import DataSource
 from decoupled_diloco.values.shuffle_windows import find_window
-from learner_client.data.order import make_order, make_shard_order
+from learner_client.data.order import BlockOrder, make_order, make_shard_order
 
 
 def web(length, block_size, open_blocks):
@@ -128,3 +128,12 @@ def test_shards_do_not_read_neighboring_blocks_at_the_same_time():
     source = web(100_000, 10, 8)
     first, second = (map(make_shard_order(source, 0, x, 2), range(8)) for x in (0, 1))
     assert not {x // 20 for x in first} & {x // 20 for x in second}
+
+
+@pytest.mark.parametrize("length", [1, 11, 24, 103])
+def test_a_run_of_positions_has_the_samples_of_each(length):
+    order = BlockOrder(length, 7, block_size=4, open_blocks=3)
+    samples = list(order)
+    for start in range(length):
+        for stop in (start, start + 1, (start + length) // 2, length):
+            assert order.find(range(start, stop)) == samples[start:stop]
