@@ -200,7 +200,7 @@ class SimulatedStore(DiskStore):
     def _on_record(self, path: Path) -> None:
         oracle = self._oracle
         store_id = self._disk.store_id
-        stored = decode_record(self._disk.read(path))
+        stored = decode_record(self._disk.read(path), self._disk.paths)
         record = stored.record
         cut = self._hold(stored)
         if self._term is None:
