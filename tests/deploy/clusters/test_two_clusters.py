@@ -121,6 +121,7 @@ def test_a_datacenter_joins_through_an_http_proxy(start_cluster, tmp_path):
         hub.kill(settled_leader(hub, 1))
         wait_for_rounds(10, hub, datacenter)
         assert hub.lost_rounds(datacenter) == set()
+    # The learners also try the names that the leader gives them, which the proxy cannot resolve.
     assert {x.split()[1] for x in requests} == {f"{x}:50051" for x in addresses}
 
 

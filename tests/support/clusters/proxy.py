@@ -14,16 +14,18 @@ from tests.support.clusters.host import GATEWAY
 
 
 def http_proxy(requests: list[str]) -> contextlib.AbstractContextManager[str]:
-    """Tunnels every CONNECT, and adds its head to ``requests``. Yields the proxy's address."""
+    """Adds the head of each CONNECT that it can serve to ``requests``. Yields its own address."""
 
     class Tunnel(socketserver.StreamRequestHandler):
         def handle(self) -> None:
             head = ""
             while (line := self.rfile.readline().decode()).strip():
                 head += line
-            requests.append(head)
             host, _, port = head.split()[1].partition(":")
-            _tunnel(self.connection, (host, int(port)), b"HTTP/1.1 200 OK\r\n\r\n")
+            with contextlib.suppress(OSError), socket.create_connection((host, int(port))) as far:
+                requests.append(head)
+                self.wfile.write(b"HTTP/1.1 200 OK\r\n\r\n")
+                _relay(self.connection, far)
 
     return _serving(Tunnel)
 
@@ -38,18 +40,18 @@ def socks_proxy(targets: list[str]) -> contextlib.AbstractContextManager[str]:
             self.wfile.write(b"\x05\x00")  # It asks for no password.
             address, port = struct.unpack("!4x4sH", self.rfile.read(10))
             host = socket.inet_ntoa(address)
-            targets.append(host)
-            _tunnel(self.connection, (host, port), b"\x05\x00\x00\x01" + bytes(6))
+            with contextlib.suppress(OSError), socket.create_connection((host, port)) as far:
+                targets.append(host)
+                self.wfile.write(b"\x05\x00\x00\x01" + bytes(6))
+                _relay(self.connection, far)
 
     return _serving(Tunnel)
 
 
-def _tunnel(near: socket.socket, target: tuple[str, int], acceptance: bytes) -> None:
-    with contextlib.suppress(OSError), socket.create_connection(target) as far:
-        near.sendall(acceptance)
-        other = {far: near, near: far}
-        while data := (source := select.select([*other], [], [])[0][0]).recv(1 << 16):
-            other[source].sendall(data)
+def _relay(near: socket.socket, far: socket.socket) -> None:
+    other = {far: near, near: far}
+    while data := (source := select.select([*other], [], [])[0][0]).recv(1 << 16):
+        other[source].sendall(data)
 
 
 @contextlib.contextmanager
