@@ -148,7 +148,8 @@ class Cluster:
         for labels in walk(resources, "labels"):
             labels[key] = value
         for resource in resources:
-            resource["metadata"]["namespace"] = self.namespace
+            for named in (resource["metadata"], *resource.get("subjects", ())):
+                named["namespace"] = self.namespace
         return resources
 
     def pods(self, component: str) -> list[Object]:
