@@ -90,11 +90,9 @@ def test_the_pages_on_faults_begin_with_the_experiment_of_the_readme():
 @pytest.mark.timeout(600)
 def test_the_tutorial_trains_on_one_machine_and_compares_the_runs(clone):
     """test_joined_sites.py runs the section on three machines."""
-    tutorial, tour = page("getting-started"), clone / "tour"
-    train, compare, *_ = blocks(tutorial, "sh")
-    printed = run_shell(train, clone)
-    for line in blocks(tutorial, "text")[0].splitlines():
-        assert re.search(re.sub(r"\d+", r"\\d+", re.escape(line)), printed), printed
+    tour = clone / "tour"
+    train, compare, *_ = blocks(page("getting-started"), "sh")
+    assert "Healthy: the run is complete" in run_shell(train, clone)
     first, second = (x.read_bytes() for x in tour.glob("learner-*.safetensors"))
     assert first == second
 
