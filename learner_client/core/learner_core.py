@@ -308,8 +308,8 @@ class LearnerCore:
         if version.term >= self._term or version.global_step <= self._begun_at:
             self.due.observe(version.global_step)
 
-    def pull(self, pull: PullRequest) -> AnswerPush | AnswerDecline:
-        """Answers a pull from the newest copy.
+    def pull(self, pull: PullRequest, repeated: Stamp | None = None) -> AnswerPush | AnswerDecline:
+        """Answers a pull from the newest copy, or from the ``repeated`` one.
 
         It declines with NOT_READY if the fragment has not been copied since its last update, or not
         trained since its counters were reset. The other reasons are STALE_TERM and
@@ -320,7 +320,7 @@ class LearnerCore:
         if pull.group != 0 or not 0 <= pull.fragment < self._num_fragments:
             return AnswerDecline(pull=pull, reason=Reason.UNKNOWN_FRAGMENT)
         self.due.pulled(pull.fragment)
-        stamp = self._stamps.get(pull.fragment)
+        stamp = repeated or self._stamps.get(pull.fragment)
         if stamp is None:
             return AnswerDecline(pull=pull, reason=Reason.NOT_READY)
         counters = self.counters.of(pull.fragment, stamp.totals)

@@ -21,7 +21,13 @@ from typing import Generic, TypeVar
 
 from decoupled_diloco.errors import Reason
 from decoupled_diloco.values.versions import Version
-from learner_client.core.learner_core import AnswerDecline, AnswerPush, LearnerCore, PullRequest
+from learner_client.core.learner_core import (
+    AnswerDecline,
+    AnswerPush,
+    LearnerCore,
+    PullRequest,
+    Stamp,
+)
 
 T = TypeVar("T")
 
@@ -43,13 +49,13 @@ class Retention(Generic[T]):
         return len(self._copies)
 
     def answer(
-        self, core: LearnerCore, pull: PullRequest, most_copies: int
+        self, core: LearnerCore, pull: PullRequest, most_copies: int, repeated: Stamp | None = None
     ) -> AnswerPush | AnswerDecline:
         """Returns the core's answer, but declines if a push would cost steps that an update keeps.
 
         That happens only while updates are slow to come. ``most_copies`` is 0 if none are kept.
         """
-        answer = core.pull(pull)
+        answer = core.pull(pull, repeated)
         if isinstance(answer, AnswerDecline):
             return answer
         if any(x.global_step < pull.global_step for x in self._open.get(pull.fragment, ())):
@@ -62,6 +68,17 @@ class Retention(Generic[T]):
         num_wanted = 1 if origins[pull.fragment] == min(origins.values()) else 2
         has_room = len(awaited) + num_wanted <= most_copies
         return answer if has_room else AnswerDecline(pull=pull, reason=Reason.OUT_OF_MEMORY_BUDGET)
+
+    def to_repeat(self, pull: PullRequest) -> T | None:
+        """Returns the copy that is still on its way to a round which pulls again.
+
+        The round merges whichever push arrives first, and answers both as accepted. With a newer
+        copy in the second, the steps between the two could be lost.
+        """
+        pushes = self._open.get(pull.fragment, ())
+        is_again = any((x.term, x.global_step) == (pull.term, pull.global_step) for x in pushes)
+        is_on_its_way = is_again and self.unanswered[pull.fragment] > 0
+        return self.copy_of(pull.fragment) if is_on_its_way else None
 
     def on_pushed(self, pull: PullRequest, copy: T | None) -> None:
         """Records that a push leaves. ``copy`` is None if it is not retained."""

@@ -80,7 +80,7 @@ class CaptureStore:
 
     def begin_push(self, pull: PullRequest, most_retained: int) -> Capture:
         """Returns the capture for a pull, and retains it if there is room; see `release`."""
-        capture = self._newest[pull.fragment]
+        capture = self.retained.to_repeat(pull) or self._newest[pull.fragment]
         capture.num_readers += 1
         # The bound shrinks with the span, but a copy that replaces another takes no more memory.
         is_replacement = self.retained.copy_of(pull.fragment) is not None

@@ -232,12 +232,15 @@ class Exchange:
         in any case.
         """
         with self._lock:
-            answer = self._captures.retained.answer(self.core, pull, self._most_retained())
+            retained = self._captures.retained
+            repeated = retained.to_repeat(pull)
+            stamp = None if repeated is None else repeated.stamp
+            answer = retained.answer(self.core, pull, self._most_retained(), stamp)
             if isinstance(answer, AnswerDecline):
                 self.counts.declined[str(answer.reason)] += 1
                 return answer
             capture = self._captures.begin_push(pull, self._most_retained())
-            assert capture.stamp is answer.stamp, "the newest copy is the one that is stamped"
+            assert capture.stamp is answer.stamp, "the answer describes this copy"
             self.pushed_global_step = pull.global_step
             return PushWork(answer=answer, capture=capture, base=self._bases[pull.fragment])
 

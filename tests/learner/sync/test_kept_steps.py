@@ -220,6 +220,24 @@ async def test_a_round_that_pulls_again_and_drops_that_push_has_not_merged_the_f
         assert exchange.core.counters.of(1).num_steps == 3
 
 
+async def test_a_round_that_pulls_again_gets_the_copy_that_is_still_on_its_way():
+    """It may merge either push, so the step between the two pulls must be in neither."""
+    async with running() as run:
+        exchange = run.learner._session.exchange
+        first = exchange.answer_pull(PullRequest(term=1, group=0, global_step=1, fragment=1))
+        run.step()
+        second = exchange.answer_pull(PullRequest(term=1, group=0, global_step=1, fragment=1))
+        assert second.capture is first.capture
+        for work in (first, second):
+            exchange.on_push_result(work.answer.stamp, accepted=True, outcome="ACCEPTED")
+            exchange.on_push_ended(1)
+        published = await run.publish(1)
+        run.step()
+        kept = local_vector(run.learner, 1) - published
+        assert kept.tolist() == pytest.approx([0.5] * len(published), abs=1e-5)
+        assert exchange.core.counters.of(1).num_steps == 2
+
+
 async def test_a_fragment_is_not_pushed_again_before_its_update_has_come():
     async with running() as run:
         await run.pull(1)
