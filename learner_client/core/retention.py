@@ -69,16 +69,10 @@ class Retention(Generic[T]):
         has_room = len(awaited) + num_wanted <= most_copies
         return answer if has_room else AnswerDecline(pull=pull, reason=Reason.OUT_OF_MEMORY_BUDGET)
 
-    def to_repeat(self, pull: PullRequest) -> T | None:
-        """Returns the copy that is still on its way to a round which pulls again.
-
-        The round merges whichever push arrives first, and answers both as accepted. With a newer
-        copy in the second, the steps between the two could be lost.
-        """
-        pushes = self._open.get(pull.fragment, ())
-        is_again = any((x.term, x.global_step) == (pull.term, pull.global_step) for x in pushes)
-        is_on_its_way = is_again and self.unanswered[pull.fragment] > 0
-        return self.copy_of(pull.fragment) if is_on_its_way else None
+    def is_in_flight_to(self, pull: PullRequest) -> bool:
+        """Whether an earlier push may still reach the round of this pull."""
+        rounds = {(x.term, x.global_step) for x in self._open.get(pull.fragment, ())}
+        return (pull.term, pull.global_step) in rounds and self.unanswered[pull.fragment] > 0
 
     def on_pushed(self, pull: PullRequest, copy: T | None) -> None:
         """Records that a push leaves. ``copy`` is None if it is not retained."""

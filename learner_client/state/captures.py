@@ -78,9 +78,22 @@ class CaptureStore:
         capture.is_newest = False
         self._recycle(capture)
 
+    def to_repeat(self, pull: PullRequest) -> Capture | None:
+        """Returns the capture that is still on its way to a round which pulls again.
+
+        The round merges whichever push arrives first, and answers both as accepted. With a newer
+        capture in the second, the steps between the two could be lost.
+        """
+        capture = self.retained.copy_of(pull.fragment)
+        if capture is None or not self.retained.is_in_flight_to(pull):
+            return None
+        # An accepted push counts as in flight until its task has ended.
+        is_accepted = not self._core.counters.of(pull.fragment, capture.stamp.totals).num_steps
+        return None if is_accepted else capture
+
     def begin_push(self, pull: PullRequest, most_retained: int) -> Capture:
         """Returns the capture for a pull, and retains it if there is room; see `release`."""
-        capture = self.retained.to_repeat(pull) or self._newest[pull.fragment]
+        capture = self.to_repeat(pull) or self._newest[pull.fragment]
         capture.num_readers += 1
         # The bound shrinks with the span, but a copy that replaces another takes no more memory.
         is_replacement = self.retained.copy_of(pull.fragment) is not None

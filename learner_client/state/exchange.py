@@ -232,10 +232,9 @@ class Exchange:
         in any case.
         """
         with self._lock:
-            retained = self._captures.retained
-            repeated = retained.to_repeat(pull)
+            repeated = self._captures.to_repeat(pull)
             stamp = None if repeated is None else repeated.stamp
-            answer = retained.answer(self.core, pull, self._most_retained(), stamp)
+            answer = self._captures.retained.answer(self.core, pull, self._most_retained(), stamp)
             if isinstance(answer, AnswerDecline):
                 self.counts.declined[str(answer.reason)] += 1
                 return answer
