@@ -53,7 +53,7 @@ def prepare(megabytes: int) -> Wait:
 
 
 def read_parquet(group_rows: int) -> Wait:
-    """Compares the CPU time of the fleet of `reading.read_leased` with that of pyarrow."""
+    """Compares the CPU time of the fleet of `reading.read_leased` with pyarrow's time."""
     block_size = 3 * group_rows + 1
     num_rows = _NUM_WINDOWS * reading.OPEN_BLOCKS * block_size
     memory = _MEMORY if _MEMORY.is_dir() else None

@@ -449,7 +449,7 @@ class ReplicateRecord(_message.Message):
     """Read only by release 0.8.0."""
     departed_json: _builtins.str
     """From protocol 3 on, record_json may lack the learners that have departed, and this has their
-    table as JSON. It is absent while the table is that of the stream's previous record, and empty
+    table as JSON. It is absent while the stream's previous record has the same table, and empty
     if record_json lacks no learner.
     """
     @_builtins.property

@@ -39,7 +39,7 @@ class Departed:
 def table_of(
     learners: Iterable[Learner], account: Account, lost: Mapping[str, Incarnation]
 ) -> LearnerTable:
-    """Returns what a record says of some learners. ``lost`` is that of `DataRecord`."""
+    """Returns what a record says of some learners. ``lost`` is as in `DataRecord`."""
     by_id = {x.learner_id: x for x in sorted(learners, key=lambda x: x.learner_id)}
     accounts = {name: account.of(name) for name in by_id}
     return LearnerTable(
