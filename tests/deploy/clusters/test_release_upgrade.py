@@ -89,10 +89,13 @@ def test_the_chart_takes_over_a_fleet_of_the_manifests(start_cluster, tmp_path, 
         (folder / "run.yaml").write_text(yaml.safe_dump(values))
         run("bash", "-ec", adoption.COMMANDS, cwd=folder)
 
-    with pytest.raises(AssertionError, match='has DILOCO_TOTAL_GLOBAL_STEPS="0"'):
+    trainer = values.pop("trainer")
+    with pytest.raises(AssertionError, match='has DILOCO_BATCH_SIZE="2"'):
         follow_the_manual()
-    values["run"] = {"total_global_steps": 0}
+    values["trainer"] = trainer
     follow_the_manual()
+    # The values name no length, so the chart keeps the run's instead of its own default.
+    assert fleet.kubectl.get("configmap", "run")["data"]["DILOCO_TOTAL_GLOBAL_STEPS"] == "0"
     moved = time.time()
     fleet.wait_merging(3, since=moved)
     fleet.wait_ready(**WHOLE)
