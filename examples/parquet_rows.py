@@ -115,7 +115,8 @@ class ParquetRows:
             footer = self._footers[path]
             reader = parquet.ParquetFile(file, metadata=footer, pre_buffer=self._is_remote)
             table = reader.read_row_group(number, use_threads=False)
-        partial, whole = f"{self._cache}/partial", f"{self._cache}/{self._names[group]}"
+        partial = f"{self._cache}/partial"
+        whole = f"{self._cache}/{self._names[group]}"
         with self._lock("write") as total:
             # The lock's file holds the size of the cache, or more after a crash.
             num_bytes = int(os.pread(total, 20, 0) or self._cache_bytes)
