@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import math
 import zlib
+from bisect import insort
 from collections import deque
 from dataclasses import dataclass, replace
 from typing import Final, NamedTuple
@@ -122,6 +123,8 @@ class LeaseQueue:
         self._samples: SourceSamples | None = None
         self._held: deque[_HeldLease] = deque()
         self._used_up: deque[Lease] = deque()
+        self._by_position: list[Lease] = []
+        """The leases of `_used_up`, sorted, so that a step need not search a thousand of them."""
         self._num_used_up = 0
         """The total number of samples in `_used_up`."""
         self._cached_reserve: int | None = None  # None whenever the leases have changed
@@ -284,10 +287,12 @@ class LeaseQueue:
             self._cached_reserve = None
             while len(self._used_up) > max(MAX_KEPT_LEASES // num_sources, _MIN_KEPT_LEASES):
                 forgotten = self._used_up.popleft()
+                self._by_position.remove(forgotten)
                 self._num_used_up -= forgotten.stop - forgotten.start
 
     def _keep_used_up(self, lease: Lease) -> None:
         self._used_up.append(lease)
+        insort(self._by_position, lease, key=lambda x: (x.epoch, x.start))
         self._num_used_up += lease.stop - lease.start
 
     @property
@@ -364,19 +369,18 @@ class LeaseQueue:
             return (
                 (steps or self.num_handed / max(self.per_step, 1)) * self.per_step / _SHARE_MARGIN
             )
-        leases = self.claims
-        length = source.first_length
-        starts = [x.epoch * length + x.start for x in leases]
-        stops = [x.epoch * length + x.stop for x in leases]
-        last = max(stops)
+        held = [x.lease for x in self._held if not x.is_lost]
+        leases = self._by_position[:1] + self._by_position[-1:] + held
+        first = min(x.epoch * source.first_length + x.start for x in leases)
+        last = max(x.epoch * source.first_length + x.stop for x in leases)
         epoch, end = source.find_epoch(last)
         if steps is None and epoch:
             return math.inf
         if self.share == 1 and not epoch:  # A peer would repeat the data before all of it is read.
             steps = 0
-        num_own = sum(stops) - sum(starts)
+        num_own = self._num_used_up + sum(x.stop - x.start for x in held)
         margin = 1 if source.leases_end_with_epoch else _SHARE_MARGIN
-        of_epoch = (end - last) * num_own // (margin * (last - min(starts)))
+        of_epoch = (end - last) * num_own // (margin * (last - first))
         return max(of_epoch, (steps or 0) * self.per_step / _SHARE_MARGIN)
 
     def choose_length(self, settings: RunSettings, num_sources: int) -> int:
@@ -482,6 +486,7 @@ class LeaseQueue:
         """Marks all leases as reassigned, and returns their number."""
         num_lost = sum(not x.is_lost for x in self._held)
         self._used_up.clear()
+        self._by_position.clear()
         self._num_used_up = 0
         self.num_ahead = 0
         self._exhausted_at = 0
