@@ -144,6 +144,7 @@ def read_leased(rows: CountedRows, folder: Path, block_size: int = BLOCK_SIZE) -
         name = next(turns)
         fleet.step(name)
         indices = [index for _, index in fleet.sites[name].batches[-1]]
+        fleet.sites[name].batches[-1].clear()  # A real site keeps none for the collector to search.
         for rank in range(_NUM_RANKS):
             yield islands[name].read(rank, indices[rank * BATCH : (rank + 1) * BATCH])
 
@@ -171,10 +172,10 @@ def measure(pattern: str, folder: Path) -> dict[str, Cost]:
     sharded = CountedRows(pattern, folder, num_windows=RANKS_PER_NODE)
     single = CountedRows(pattern, folder)
     length = len(leased)
-    # Reading in order has a steady cost, and an epoch of single samples would take half an hour.
+    # An epoch of single samples would take half an hour.
     ways = {
-        STREAM: (streamed.cost, streamed.stream(), length // 4),
-        IN_ORDER: (in_order.cost, read_in_order(in_order), length // 4),
+        STREAM: (streamed.cost, streamed.stream(), length),
+        IN_ORDER: (in_order.cost, read_in_order(in_order), length),
         LEASES: (leased.cost, read_leased(leased, folder / "leases"), length),
         SHARDS: (sharded.cost, read_shards(sharded, folder / "shards"), length),
         "single samples, leases": (single.cost, read_leased(single, folder / "single", 0), 256),
