@@ -799,7 +799,7 @@ class DiskStore:
         self.snapshots.pin(cut)
 
     def restore_snapshot(self, name: SnapshotName) -> RoundRecord:
-        """Resumes from the cut of a snapshot, in place of ``load``.
+        """Resumes from the cut of a snapshot, in place of ``load`` or after it.
 
         It takes effect with ``begin_term``; until then nothing has changed. The discarded rounds
         stay in the directories of their terms until they are pruned as usual.
@@ -812,7 +812,8 @@ class DiskStore:
         envelope, fragments = self.snapshots.read(name, self._run_id)
         buffers = _read_buffers(self.snapshots.buffers_path(name))
         try:
-            self.check()
+            if not self._loaded or self._term is not None:  # Or else the caller has just checked.
+                self.check()
         except DilocoError as error:
             if error.reason not in DAMAGE:
                 raise

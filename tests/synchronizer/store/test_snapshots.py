@@ -13,6 +13,7 @@ import pytest
 
 from decoupled_diloco import machine
 from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.storage.cuts import StoredCut
 from decoupled_diloco.storage.snapshots import MANIFEST, SnapshotName
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core.records import RoundRecord
@@ -257,6 +258,27 @@ def test_full_disk_while_a_snapshot_is_copied_back_keeps_the_newest_round(
             store.restore_snapshot(name)
         assert_holds(store, newest)
     store.close()
+
+
+def test_a_restore_does_not_replay_a_store_that_has_just_been_checked(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with contextlib.closing(open_disk(tmp_path)) as store:
+        cut = rounds(store, begin(store), 2)
+        name = snapshot(store, cut)
+        rounds(store, cut, 5)
+    replayed = set()
+    read = StoredCut.read
+
+    def note_and_read(stored: StoredCut, fragment: int) -> object:
+        replayed.add(stored._stored.record.global_step)
+        return read(stored, fragment)
+
+    with contextlib.closing(open_disk(tmp_path)) as store:
+        store.check()
+        monkeypatch.setattr(StoredCut, "read", note_and_read)
+        assert restore_snapshot(store, name) == takeover(cut, 2)
+    assert replayed == {cut.global_step}
 
 
 def test_cut_is_pinned_long_after_its_round(reopen: Reopen) -> None:
