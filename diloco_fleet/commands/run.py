@@ -33,6 +33,7 @@ from decoupled_diloco.values.urls import Url, path_or_url
 from diloco_fleet.admin.snapshots import FinalSnapshot
 from diloco_fleet.admin.status import StatusPoller
 from diloco_fleet.admin.target import Target
+from diloco_fleet.commands.importing import importing
 from diloco_fleet.local.command_argument import TakesCommand, TakesFiles
 from diloco_fleet.local.corpus_options import refuse_on_resume
 from diloco_fleet.local.final_model import name_final_model
@@ -236,7 +237,8 @@ def command(
             given, source = _source_of_new_run(settings)
         if resume and snapshot is None and has_ended(files, given):
             return _nothing_to_resume(files, given)
-        check_machine(given, os.environ)
+        with importing():  # Torch counts the GPUs.
+            check_machine(given, os.environ)
         if redis := given.fleet.value.redis:
             require_secure_redis(redis, insecure=insecure)
         resolved = with_corpus(files, given)
