@@ -57,8 +57,8 @@ class OutgoingTensors:
         self.num_bytes = sum(map(len, self._views))
 
     async def describe(self, runtime: Runtime, meter: ProgressMeter, /) -> types_pb2.Encoding:
-        """Returns the payload's size and SHA-256."""
-        digest = hashlib.sha256()
+        """Returns the payload's size and XXH3-128."""
+        digest = xxhash.xxh3_128()
         views = self.slices()
 
         def hash_some() -> bool:
@@ -132,6 +132,7 @@ class IncomingTensors:
         self.num_bytes = encoding.payload_bytes
         self._digest = encoding.digest
         xxh3 = xxhash.xxh3_128()
+        # A donor of release 0.8.0 announces a SHA-256.
         self._hash = xxh3 if len(self._digest) == xxh3.digest_size else hashlib.sha256()
         self._reader = safetensors_io.Reader(encoding.payload_bytes, allocate)
         self._position = 0

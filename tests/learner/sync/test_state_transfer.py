@@ -55,7 +55,7 @@ def test_sent_chunks_are_a_safetensors_file_with_the_announced_digest():
     assert all(0 < len(x) <= CHUNK_BYTES for x in chunks)
     payload = b"".join(chunks)
     assert encoding.payload_bytes == len(payload)
-    assert encoding.digest == hashlib.sha256(payload).digest()
+    assert encoding.digest == xxhash.xxh3_128_digest(payload)
     torch.testing.assert_close(safetensors.torch.load(payload), state)
 
 
