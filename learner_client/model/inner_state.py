@@ -36,6 +36,7 @@ ALLOWS_INFINITY: Final = "allows infinity"
 """The key of a note that lets a state hold infinities. NaN still makes it invalid."""
 _CHECKED_AT_ONCE: Final = 1 << 20
 """Elements per check for finiteness, whose temporaries are twice as large as its input."""
+_SUMMED: Final = (torch.float32, torch.bfloat16)
 _HISTORY: Final = ("old_dirs", "old_stps", "ro")
 _HISTORY_BYTES, _HISTORY_EXTRA_BYTES = 48, 1 << 19
 """The synchronizer relays 64 bytes per parameter and a little more; see `inner_state_limit`."""
@@ -359,6 +360,9 @@ def is_finite(tensor: torch.Tensor) -> bool:
         return True
     local = decoded(local_tensor(tensor))
     is_flat = local.is_cpu and local.layout == torch.strided and local.is_contiguous()
+    # Any NaN or infinity shows in the sum, which is ten times as fast as the test of each value.
+    if is_flat and local.dtype in _SUMMED and local.detach().sum().isfinite():
+        return True
     is_split = is_flat and local.numel() > _CHECKED_AT_ONCE
     portions = local.view(-1).split(_CHECKED_AT_ONCE) if is_split else [local]  # type: ignore[no-untyped-call]
     return all(bool(portion.isfinite().all()) for portion in portions)

@@ -10,7 +10,7 @@ from torch.optim.lr_scheduler import LambdaLR
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from learner_client import TrainingState, load_training_state, save_training_state
-from learner_client.model.inner_state import OptimizerState, decode_state, encode_state
+from learner_client.model.inner_state import OptimizerState, decode_state, encode_state, is_finite
 
 
 class Model(nn.Module):
@@ -307,3 +307,10 @@ def test_the_state_of_another_class_is_refused_and_that_of_a_base_class_is_taken
     derived = OptimizerState(model, OwnAdamW(model.parameters()))
     derived.restore(state.capture())
     assert same(derived.capture(), state.capture())
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float16])
+def test_only_nan_and_infinity_are_not_finite_even_if_the_sum_overflows(dtype):
+    assert is_finite(torch.full((100,), torch.finfo(dtype).max, dtype=dtype))
+    for bad in ([torch.nan], [torch.inf], [-torch.inf], [torch.inf, -torch.inf]):
+        assert not is_finite(torch.tensor([1.0] * 99 + bad, dtype=dtype))
