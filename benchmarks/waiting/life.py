@@ -20,7 +20,7 @@ from benchmarks.harness.process import DILOCO, Process, start_run
 from benchmarks.waiting import limits
 from benchmarks.waiting.limits import Wait
 from diloco_fleet.report.records import last_round
-from diloco_fleet.run_files import RunFiles, read_fleet
+from diloco_fleet.run_files import SYNCHRONIZER, RunFiles, read_fleet
 
 ROWS: Final = (
     "start", "join", "checkpoint", "snapshot", "recovery", "stop", "export", "report", "restore",
@@ -91,14 +91,19 @@ class Life:
         return self._time_answers(LEARNERS, began, self._launcher)
 
     def _await_rounds(self) -> None:
-        """Waits for some rounds with both learners, so that nothing earlier is still going on."""
+        """Waits for some rounds with both learners, and until nothing earlier is still going on."""
         began = time.time()
 
         def has_merged() -> bool:
             newest = last_round(self._files.metrics)
             return bool(newest and newest.time > began + 1 and len(newest.contributors) == 2)
 
+        def is_calm() -> bool:
+            lines = read_lines(self._files.metrics_of(SYNCHRONIZER), "snapshot_begun", "snapshot")
+            return not lines or lines[-1]["kind"] == "snapshot"
+
         self._launcher.wait_until(has_merged, "a round of both learners")
+        self._launcher.wait_until(is_calm, "the end of an automatic snapshot")
 
     def start(self) -> Wait:
         """Times ``diloco run`` until both learners may take their first step."""
