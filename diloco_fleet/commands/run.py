@@ -237,10 +237,7 @@ def command(
             given, source = _source_of_new_run(settings)
         if resume and snapshot is None and has_ended(files, given):
             return _nothing_to_resume(files, given)
-        with importing():  # Torch counts the GPUs.
-            check_machine(given, os.environ)
-        if redis := given.fleet.value.redis:
-            require_secure_redis(redis, insecure=insecure)
+        _check_surroundings(given, insecure=insecure)
         resolved = with_corpus(files, given)
         if resume:
             check_stores(files, resolved)
@@ -251,6 +248,13 @@ def command(
         if plan.redis is not None:
             write_standby(files, plan.redis)
     return _run(files, resolved, plan, is_branch=source is not None)
+
+
+def _check_surroundings(given: Resolved, *, insecure: bool) -> None:
+    with importing():  # Torch counts the GPUs.
+        check_machine(given, os.environ)
+    if redis := given.fleet.value.redis:
+        require_secure_redis(redis, insecure=insecure)
 
 
 def _source_of_new_run(given: Resolved) -> tuple[Resolved, Path | Url | None]:
