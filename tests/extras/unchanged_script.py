@@ -81,7 +81,7 @@ train = train_hugging_face if LIBRARY == "transformers" else train_lightning
 model = Model()
 train(model)
 weights = [x.full_tensor() if IS_SHARDED else x for x in model.parameters()]
-result = {"seen": sorted(set(seen)), "weights": [x.tolist() for x in weights]}
+result = {"seen": list(seen), "weights": [x.tolist() for x in weights]}
 try:
     train(Model())
 except Exception as error:

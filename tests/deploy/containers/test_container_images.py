@@ -87,10 +87,10 @@ def test_a_command_that_needs_torch_names_the_other_image() -> None:
     assert code == "64"
 
 
-def test_the_images_share_all_layers_but_the_project_torch_and_its_compiler() -> None:
+def test_the_images_share_all_layers_but_the_project_torch_its_compiler_and_redis() -> None:
     known = json.loads(run("docker", "image", "inspect", *IMAGES))
     synchronizer, learner = (x["RootFS"]["Layers"] for x in known)
-    assert synchronizer[:-1] == learner[:-3]
+    assert synchronizer[:-1] == learner[:-4]
 
 
 @pytest.mark.parametrize("image", IMAGES)

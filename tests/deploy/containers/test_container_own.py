@@ -198,12 +198,13 @@ def test_an_unchanged_trainer_joins_with_its_own_data_and_folder(tmp_path, comma
     fleet.compose("cp", "evaluator:/var/lib/diloco/run/.", str(tmp_path))
     model = safetensors.numpy.load_file(tmp_path / "model/model.safetensors")
     exported = [model[x].tolist() for x in ("embedding.weight", "head.weight", "head.bias")]
-    shares = []
+    first_samples = []
     for folder in (tmp_path / "outputs/output").iterdir():
         ranks = [json.loads(x.read_text()) for x in tmp_path.glob(f"{folder.name}.*.json")]
         assert [x["weights"] for x in ranks] == [exported] * num_ranks
-        shares.append({sample % 2 for x in ranks for sample in x["seen"]})
-    assert sorted(shares, key=min) == [{0}, {1}]
+        first_samples += [sample for x in ranks for sample in x["seen"][:8]]
+    # These lie in the first pass, which the two sites and their ranks divide.
+    assert len(set(first_samples)) == 2 * num_ranks * 8
 
 
 ENGINES = {
