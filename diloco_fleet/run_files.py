@@ -368,7 +368,7 @@ def find_run(runs_folder: Path, *, running: bool) -> RunFiles:
         kind = "running fleet" if running else "run"
         raise UsageError(
             Reason.RUN_NOT_FOUND,
-            f"no {kind} under {runs_folder.resolve()}; name the run, or start one with "
-            "`diloco run`",
+            f"no {kind} under {runs_folder.resolve()} that you may read; name the run, or start "
+            "one with `diloco run`",
         )
     return max(candidates, key=lambda candidate: candidate[0])[1]

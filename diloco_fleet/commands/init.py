@@ -19,7 +19,7 @@ from decoupled_diloco.config.spellings import TOKENS
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.files import storage_errors, write_file
 from decoupled_diloco.settings import RunSettings
-from diloco_fleet.admin.image_files import allow_list
+from diloco_fleet.admin.image_files import choose_files
 
 _PACKAGE: Final = Path(__file__).parents[1]
 _FIRST_COMPOSE_FILE: Final = "compose.project.yaml"
@@ -38,6 +38,7 @@ _NEXT_STEPS: Final = Template("""Start the run with:
   docker build --tag $name:dev . && docker compose --env-file compose.env up
   $on_clusters
 The last two need the base image: make -C $quoted_clone images""")
+_LEARNERS_PER_CLUSTER: Final = 2
 _IMAGE: Final = re.compile(r"\w[\w./:@-]*\w", re.ASCII)
 
 
@@ -93,6 +94,8 @@ def command(
             "--image must name where the clusters pull from, such as registry.example.com/train:1",
         )
     pushed = f"docker build --push --tag {image} . && diloco up"
+    with storage_errors(Path.cwd(), "reading"):
+        image_files = choose_files(words)
     fields = {
         "name": name,
         "image": image or f"{name}:dev",
@@ -109,10 +112,12 @@ def command(
         # Compose would take a source without a leading dot or slash for the name of a volume.
         "compose_clone": _for_compose(os.path.join(".", clone)),
         **_commands(words, nproc_per_node),
-        "image_files": allow_list(words),
+        "image_files": image_files.lines,
     }
-    written = [_write(Path(file), fields) for file in _FILES]
-    summary = _ALL_WRITTEN if all(written) else _SOME_KEPT
+    written = {file: _write(Path(file), fields) for file in _FILES}
+    for path, why in sorted(image_files.left_out.items()) if written[".dockerignore"] else ():
+        click.echo(f".dockerignore keeps {shlex.quote(str(path))} out of the image, because {why}")
+    summary = _ALL_WRITTEN if all(written.values()) else _SOME_KEPT
     click.echo(f"\n{summary.substitute(fields)}\n{_NEXT_STEPS.substitute(fields)}")
 
 
@@ -147,7 +152,12 @@ def _clusters(contexts: tuple[str, ...]) -> dict[str, str]:
     """A context's name may be any text, so the datacenters are numbered, as by `diloco plan`."""
     hub, *others = map(toml_value, contexts or ("",))
     lines = (f"\n  dc-{number}: {{context: {x}}}" for number, x in enumerate(others, start=1))
-    return {"hub": hub, "datacenters": "".join(lines)}
+    return {
+        "hub": hub,
+        "datacenters": "".join(lines),
+        "per_cluster": str(_LEARNERS_PER_CLUSTER),
+        "num_learners": str(_LEARNERS_PER_CLUSTER * max(len(others), 1)),
+    }
 
 
 def _for_compose(text: str) -> str:

@@ -36,7 +36,15 @@ class TakesCommand(click.Command):
         if end < len(args) and not command:
             ctx.fail("no command follows --; give one, as in: -- python train.py")
         ctx.allow_extra_args = True
-        extra = super().parse_args(ctx, args[:end])
+        try:
+            extra = super().parse_args(ctx, args[:end])
+        except click.NoSuchOption as error:
+            if not command and any(word.endswith(".py") for word in args):
+                ctx.fail(f"no option {error.option_name}; a command and its flags go after --")
+            raise
+        if extra and command and not ctx.resilient_parsing:
+            # These may be the rest of a secret, so they are not repeated.
+            ctx.fail("unexpected words before --; a value such as a code must have no spaces")
         if extra and not ctx.resilient_parsing:
             words = shlex.join(extra)
             ctx.fail(f"unexpected arguments ({words}); a command goes after --, as in: -- {words}")

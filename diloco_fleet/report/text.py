@@ -563,9 +563,9 @@ def _remedy_for_late_rounds(run: Mapping[str, Any]) -> str:
     smallest = AUTO_CODECS[-1]
     codecs = (run.get(x, "") for x in ("codec_up", "codec_down"))
     if all(x.startswith((smallest, AUTO)) for x in codecs):
-        return "Take longer steps, or give the hub more cores or a faster link."
+        return "Take longer steps, as with `--pace`, or give the hub more cores or a faster link."
     flags = f"--codec-up {smallest} --codec-down {smallest}"
     return (
         f"If a link is the limit, try `{flags}` before a higher H. Otherwise take longer "
-        "steps, or give the hub more cores."
+        "steps, as with `--pace`, or give the hub more cores."
     )

@@ -7,12 +7,12 @@
 image: $image
 command: $pod_command
 # In each datacenter, if there are any.
-learners: 2
+learners: $per_cluster
 
 run:
   ${hash_if_no_budget}total_tokens: "$total_tokens"
   # The first round waits for so many learners. Keep this value when you add more.
-  num_learners: 2
+  num_learners: $num_learners
 
 learner:
   # Per pod; 0 processes means one per GPU. Several processes or pods need torchrun in the command.

@@ -30,8 +30,8 @@ from synchronizer_server.core.state import CoreState
 
 _LONGEST_FACTOR = 4.0
 
-NO_DIRECTORY = "it has no checkpoint directory"
-"""Why a learner that joined without a checkpoint directory is left out of snapshots."""
+NO_DIRECTORY = "it shares no folder of snapshots"
+"""Why a learner that cannot write its checkpoint for a snapshot is left out of it."""
 
 
 @dataclass(slots=True, kw_only=True)

@@ -49,7 +49,8 @@ class Kubectl:
                 raise UsageError(
                     Reason.ENGINE_UNAVAILABLE,
                     f"no cluster is known: {without_log((folder / 'log').read_text())}; install "
-                    "kubectl, and set KUBECONFIG or give --context",
+                    "kubectl if it is missing, set KUBECONFIG, and name a context from `kubectl "
+                    "config get-contexts` with --context, or for up and down in clusters.yaml",
                 )
             self.close = stack.pop_all().close
 

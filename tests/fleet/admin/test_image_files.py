@@ -2,6 +2,7 @@
 
 from pathlib import Path
 
+import pytest
 from docker.utils.build import exclude_paths
 
 from tests.support.fleet.command_line import diloco
@@ -23,13 +24,40 @@ def create(names):
         path.touch()
 
 
+def files_in_image():
+    lines = Path(".dockerignore").read_text().splitlines()
+    sent = exclude_paths(".", [x for x in lines if x and not x.startswith("#")])
+    return {x for x in sent if Path(x).is_file()} - {"Dockerfile", ".dockerignore"}
+
+
 def test_only_code_and_settings_reach_the_image(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     create(WANTED | UNWANTED)
     result = diloco("init", "train.py", "--", "--config=./small.yaml", "--start", "final.pt")
     assert result.exit_code == 0, result.output
-    create(["later.key", "model/later.py", "model/later.bin"])
-    lines = Path(".dockerignore").read_text().splitlines()
-    sent = exclude_paths(str(tmp_path), [x for x in lines if x and not x.startswith("#")])
-    files = {x for x in sent if Path(x).is_file()} - {"Dockerfile", ".dockerignore"}
-    assert files == {*WANTED, "model/later.py"}
+    assert "keeps final.pt out of the image" in result.output
+    create(["later.key", "model/later.py", "model/later.bin", "configs/data/later.json"])
+    assert files_in_image() == {*WANTED, "model/later.py"}
+
+
+@pytest.mark.parametrize(
+    ("text", "is_secret"),
+    [
+        ('{"type": "service_account", "private_key": "abc"}', True),
+        ("pem: |\n  -----BEGIN EC PRIVATE KEY-----", True),
+        ("hub:\n  token: hf_abc", True),
+        ("AWS_SECRET_ACCESS_KEY = 'abc'", True),
+        ("redis_password: 1234", True),
+        ("eos_token: end\nmax_tokens: 5\ntokenizer: gpt2\ntext_key: body", False),
+        ("hf_token: null\napi_key: ${oc.env:KEY}\npassword: ''\ntoken:\n  size: 4", False),
+    ],
+)
+def test_settings_that_hold_a_secret_stay_out(text, is_secret, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    settings = {"configs/a.yaml", "account.json"}
+    create({"train.py", *settings})
+    for name in settings:
+        Path(name).write_text(text)
+    result = diloco("init", "train.py", "--", "--account", "account.json")
+    assert files_in_image() == {"train.py", *(() if is_secret else settings)}
+    assert result.output.count("seems to hold a secret") == 2 * is_secret

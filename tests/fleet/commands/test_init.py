@@ -175,3 +175,10 @@ def test_the_run_file_trains_to_its_budget(project, script, flags):
     report = json.loads(path.read_text())
     assert (report["outcome"], report["restarts"], report["rounds_lost"]) == ("complete", 0, 0)
     assert report["training_loss_last"] < report["training_loss_first"]
+
+
+def test_the_first_round_waits_for_the_learners_of_all_datacenters():
+    contexts = (f"--context={x}" for x in ("hub", "east", "west"))
+    assert diloco("init", "train.py", "--image=example.com/a:1", *contexts).exit_code == 0
+    values = yaml.safe_load(Path("values.yaml").read_text())
+    assert values["run"]["num_learners"] == 2 * values["learners"]

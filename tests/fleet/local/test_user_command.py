@@ -194,6 +194,8 @@ def test_a_run_of_the_shipped_trainer_is_not_resumed_with_a_command(tmp_path):
         (["--", "python train.py"], "CONFIG_INVALID", "separate words"),
         (["python", "train.py"], "CONFIG_INVALID", "-- python train.py"),
         (["--"], "CONFIG_INVALID", "no command follows"),
+        (["rest-of-a-code", "--", "true"], "CONFIG_INVALID", "must have no spaces"),
+        (["python", "train.py", "--rate", "3"], "CONFIG_INVALID", "flags go after --"),
     ],
 )
 def test_refusals_name_the_mistake_and_leave_no_run(arguments, reason, word):
