@@ -14,11 +14,10 @@ CLASSIC: Final = "classic"
 WIDE_OPTIMIZERS: Final = ("isoloco-dense", "isoloco-wide")
 """The outer optimizers that flatten whole matrices. The rates of `FAST` suit both."""
 
-MOST_MUON_LEARNERS: Final = 2
-"""Up to this number, flattening the merge of Muon's steps raises the loss or gains nothing.
+SHORT_RUN_STEPS: Final = 1200
+"""Up to so many inner steps, many learners gain from a lower H, and lose by flattening Muon."""
 
-With four or eight learners, it lowers the loss of a long run.
-"""
+_FEW_LEARNERS: Final = 2
 
 LONG_INTERVAL: Final[Mapping[str, int]] = {"sync_interval": 24, "num_fragments": 24}
 """The paper's H and P. They replace a recipe's at the first join, if the hub's memory needs it."""
@@ -54,6 +53,14 @@ OF_RECIPES: Final = ("recipe", *RECIPES[CLASSIC])
 
 OF_STORES: Final = (*OF_RECIPES, "data_mode")
 """The settings whose default must not replace the value with which a stored run has begun."""
+
+
+def is_muon_enough(num_learners: int, num_steps: float) -> bool:
+    """Whether flattening the merge of Muon's steps raises the loss or gains nothing.
+
+    With four or eight learners, it lowers the loss of a long run.
+    """
+    return num_learners <= _FEW_LEARNERS or num_steps <= SHORT_RUN_STEPS
 
 
 def has_short_interval(values: Mapping[str, object]) -> bool:

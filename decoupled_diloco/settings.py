@@ -55,7 +55,7 @@ class RunSettings:
         AUTO_RECIPE,
         "the defaults of the outer optimizer, the codecs, H and P. fast is for pre-training, "
         "finetune for a pretrained model, and classic follows the paper. auto is fast, but does "
-        "not flatten in a fine-tuning, or if one or two learners use Muon",
+        "not flatten in a fine-tuning, or with Muon in a small or short run",
         of=tuple(RECIPES),
     )
     quorum: int = setting(

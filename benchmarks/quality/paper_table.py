@@ -28,7 +28,7 @@ from benchmarks.quality.search import (
     value_of,
     with_values,
 )
-from decoupled_diloco.recipes import FAST, MOST_MUON_LEARNERS, RECIPES
+from decoupled_diloco.recipes import FAST, RECIPES, is_muon_enough
 
 MAX_COST_OF_FAILURES: Final = 0.5
 """Required, in per cent of the calm fleet's loss. This bar and the next two precede all runs."""
@@ -125,7 +125,7 @@ class PaperTable:
                 raise NotYetError([])  # The defaults meet the aim, so there is no search.
         values = _searched(cell.optimizer, results) if cell.name == SEARCHED else _FLEETS[cell.name]
         run = with_values(run, values)
-        if cell.optimizer == "muon" and 0 < run.learners <= MOST_MUON_LEARNERS:
+        if cell.optimizer == "muon" and run.learners and is_muon_enough(run.learners, run.steps):
             # A simulated fleet has no leader to decide this, as the recipe auto would.
             run = with_values(run, {"outer_optimizer": "nesterov"})
         return Measured(run, results_of((replace(run, seed=x) for x in SEEDS), results), [])

@@ -15,7 +15,7 @@ from benchmarks.paper.training import merging_of
 from benchmarks.training.model import Replica
 from benchmarks.training.outer import fragments_of, outer_optimizer
 from benchmarks.training.plan import OURS, STREAMING, Row
-from decoupled_diloco.recipes import FAST, FINETUNE, MOST_MUON_LEARNERS, RECIPES
+from decoupled_diloco.recipes import FAST, FINETUNE, RECIPES, is_muon_enough
 
 _DELAYS: Final = {2: 1, 8: 2}
 """By the number of learners, the steps from a push to its update. Crashes put them out of phase."""
@@ -52,7 +52,7 @@ def _lockstep(row: Row, data: Path) -> Tensor:
     num_steps = len(_times(row))
     setup = replace(row, budget=num_steps).setup(data, row.batch(0))
     # The core alone does not know the recipe auto's decisions.
-    is_left_to_muon = row.inner_optimizer == "muon" and row.num_learners <= MOST_MUON_LEARNERS
+    is_left_to_muon = row.inner_optimizer == "muon" and is_muon_enough(row.num_learners, num_steps)
     given = {"recipe": FINETUNE if is_left_to_muon else FAST} | row.run_settings
     recipe = given["recipe"]
     run = replace(setup.run, **{**merging_of(recipe), **RECIPES[recipe], **given})

@@ -33,11 +33,12 @@ def addresses_of(row: Row) -> list[str]:
 
 
 def synchronizer_flags(row: Row, folder: Path, address: str = LEADER) -> list[str]:
-    """Returns all flags of one of our synchronizers. The defaults set only their timeouts."""
+    """Returns all flags of one of our synchronizers. The defaults set only timeouts and length."""
     settings: dict[str, Any] = {
         "address": address,
         "store": folder / f"store-{addresses_of(row).index(address)}",
         "num_learners": row.num_learners,
+        "total_tokens": row.most_tokens,
         "heartbeat_interval_s": row.step_s,
         "heartbeat_timeout_s": plan.TIMEOUT * row.step_s,
         "push_floor_s": plan.TIMEOUT * row.step_s,

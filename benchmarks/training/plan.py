@@ -149,6 +149,11 @@ class Row:
         given = {x: value for key, value in self.values.items() for x in _OUR_SETTINGS.get(key, ())}
         return {"recipe": "fast", **given} if self.system == TUNED else given
 
+    @property
+    def most_tokens(self) -> int:
+        """What the fleet would train in its budget if it never waited, and so never reaches."""
+        return self.budget * 2 * SITE_BATCH * MODEL.sequence_length
+
     def site_of(self, learner: int) -> int:
         """Returns 0 for the hub's site, and 1 for the other."""
         return 2 * learner // self.num_learners

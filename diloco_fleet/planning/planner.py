@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from decoupled_diloco.config.spellings import TIME
 from decoupled_diloco.errors import Reason, UsageError
-from decoupled_diloco.recipes import AUTO_RECIPE, CLASSIC, FAST, RECIPES
+from decoupled_diloco.recipes import AUTO_RECIPE, CLASSIC, FAST, RECIPES, SHORT_RUN_STEPS
 from decoupled_diloco.rpc.extra_connections import connections_for
 from decoupled_diloco.rpc.stripes import MAX_STRIPED_SIBLINGS, MIN_STRIPED_BYTES, SEND_BUFFER_BYTES
 from decoupled_diloco.settings import RunSettings
@@ -28,7 +28,6 @@ LEARNERS: Final = (1, 2, 4, 8, 16, 32, 64)
 CODECS: Final = ("bf16", "int8", "int4")
 
 MANY_LEARNERS: Final = 8
-SHORT_RUN_STEPS: Final = 1200
 SHORT_INTERVALS: Final = (4, 6)
 """Values of H and P that lower the loss of `MANY_LEARNERS` in a run of up to `SHORT_RUN_STEPS`.
 

@@ -142,6 +142,7 @@ class Engine:
         self._site_monitor = SiteMonitor(deps, self.sites)
         self.positions = DataPositions(deps, self.spawn)
         self.fine_tuning = FineTuning(deps.core.state)
+        self.meetings = Meetings(self.core.state, self.handle)
         self.rounds = RoundWork(
             deps,
             self.fragments,
@@ -150,6 +151,7 @@ class Engine:
             sites=self.sites,
             positions=self.positions,
             timings=self.timings,
+            meetings=self.meetings,
             handle=self.handle,
         )
         self.recoveries = Recoveries(self.send_to, deps.journal)
@@ -165,7 +167,6 @@ class Engine:
         )
         self.buffers = PublishedBuffers(deps, lambda: self.closed)
         self.health = HealthMonitor(deps, self.handle)
-        self.meetings = Meetings(self.core.state, self.handle)
         self.quorum_owed = False
         """Whether a write of the quorum failed, so that the membership may hold an older one."""
         self.complete = asyncio.Event()

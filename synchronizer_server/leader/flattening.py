@@ -1,20 +1,24 @@
 """Decides once whether a run flattens its rounds, and holds the run to that.
 
-The first round decides if the recipe leaves the flattening to the learners' Muon. Otherwise the
+The first round decides if the recipe leaves the flattening to the Muon of a few learners. With more
+of them, that is right only in a short run, so the end of the first sync decides. Otherwise the
 first round that knows the fleet's pace judges the hub. Every record repeats the decision, so it
-outlasts failovers, restarts and restores. Only a branch or another recipe decides anew. A run that
-flattens takes plain steps only while that is impossible, as when its shards have lost each other.
+outlasts failovers, restarts and restores. Only a branch, another recipe, or a short run that has
+grown long decides anew. A run that flattens takes plain steps only while that is impossible, as
+when its shards have lost each other.
 """
 
 from __future__ import annotations
 
 import logging
+import math
+from collections.abc import Callable
 from dataclasses import replace
 from typing import Final
 
 from decoupled_diloco.errors import Reason
 from decoupled_diloco.layout import Layout
-from decoupled_diloco.recipes import AUTO_RECIPE, FAST, MOST_MUON_LEARNERS
+from decoupled_diloco.recipes import AUTO_RECIPE, FAST, is_muon_enough
 from decoupled_diloco.settings import RunSettings
 from synchronizer_server.capacity.flattening import FlatteningBudget, Hub
 from synchronizer_server.leader.dependencies import Dependencies
@@ -29,10 +33,16 @@ _BY_MUON: Final = "the learners used Muon"
 
 
 class Flattening:
-    """Keeps the decision in the core's ``extensions``, from which the round records take it."""
+    """Keeps the decision in the core's ``extensions``, from which the round records take it.
 
-    def __init__(self, deps: Dependencies) -> None:
+    Args:
+        deps: the engine's components.
+        count_samples: see `Meetings.count_samples`.
+    """
+
+    def __init__(self, deps: Dependencies, count_samples: Callable[[], tuple[int, int]]) -> None:
         self._deps = deps
+        self._count_samples = count_samples
         self._budget: FlatteningBudget | None = None
         self._problem = ""
         self._muon_claims: set[bool] = set()
@@ -80,10 +90,16 @@ class Flattening:
         state = self._deps.core.state
         scope = f"{state.settings.run_id} {state.settings.recipe}"
         decided_for, lack = state.extensions.flattening
-        is_overridden = lack == _BY_MUON and not is_flattening_open(state.settings)
-        if decided_for != scope or is_overridden:
-            if self._is_left_to_muon(state.settings):
+        steps_so_far = state.committed * state.settings.sync_interval / state.num_fragments
+        is_outdated = lack == _BY_MUON and not self._suits_muon(steps_so_far)
+        if decided_for != scope or is_outdated:
+            uses_muon = self._muon_claims == {True}
+            is_in_first_sync = state.committed < state.num_fragments
+            num_steps = math.inf if is_in_first_sync else self._estimate_length()
+            if uses_muon and self._suits_muon(max(num_steps, steps_so_far)):
                 lack = _BY_MUON
+            elif uses_muon and is_in_first_sync and is_flattening_open(state.settings):
+                return None
             elif period_s := state.pace.opening_interval_s():
                 lack = budget.find_lack(hub, period_s)
             else:
@@ -93,6 +109,19 @@ class Flattening:
                 logger.info("the hub can flatten, so the run does, however busy the hub gets")
         return lack
 
-    def _is_left_to_muon(self, run: RunSettings) -> bool:
-        is_small = run.num_learners <= MOST_MUON_LEARNERS
-        return is_flattening_open(run) and is_small and self._muon_claims == {True}
+    def _suits_muon(self, num_steps: float) -> bool:
+        run = self._deps.settings
+        return is_flattening_open(run) and is_muon_enough(run.num_learners, num_steps)
+
+    def _estimate_length(self) -> float:
+        """Returns the inner steps of the whole run, per planned learner; infinite if unknown."""
+        state = self._deps.core.state
+        run = state.settings
+        if run.total_global_steps:
+            done, total = state.committed, run.total_global_steps
+        elif run.total_tokens:
+            done, total = state.num_tokens, run.total_tokens
+        else:
+            done, total = self._count_samples()
+        num_steps = sum(x.local_step for x in state.roster) / run.num_learners
+        return num_steps * total / done if done and total else math.inf

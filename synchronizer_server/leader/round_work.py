@@ -26,6 +26,7 @@ from synchronizer_server.leader.flattening import Flattening
 from synchronizer_server.leader.fragments import Fragments, Handle
 from synchronizer_server.leader.frozen import FrozenPieces
 from synchronizer_server.leader.laggards import warn_of_laggards
+from synchronizer_server.leader.meetings import Meetings
 from synchronizer_server.leader.positions import DataPositions
 from synchronizer_server.leader.sites.routing import Sites
 from synchronizer_server.leader.source_totals import count_by_source, describe_sources
@@ -53,6 +54,7 @@ class RoundWork:
         sites: the sites, whose totals go into the journal.
         positions: the positions of fixed data shards.
         timings: records durations and store failures.
+        meetings: counts the samples of a run of passes.
         handle: feeds an event to the core.
     """
 
@@ -63,13 +65,14 @@ class RoundWork:
     sites: Sites
     positions: DataPositions
     timings: Timings
+    meetings: Meetings
     handle: Handle
 
     def __post_init__(self) -> None:
         self._sources_due_at = 0
         self._journaled_departed: tuple[Learner, ...] | None = None
         self._quiet_until = 0  # a series of damped rounds is logged once
-        self.flattening = Flattening(self.deps)
+        self.flattening = Flattening(self.deps, self.meetings.count_samples)
         self.frozen = FrozenPieces()
 
     async def merge(self, effect: fx.MergeRound) -> None:

@@ -1,4 +1,4 @@
-"""A run of one or two learners leaves the flattening to their Muon, and keeps that decision."""
+"""A small or short run leaves the flattening to its learners' Muon, and keeps that decision."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class Muon(torch.optim.SGD):
     """The name is all that counts, and older releases of PyTorch have no Muon."""
 
 
-def train(hub, kinds):
+def train(hub, kinds, num_rounds=NUM_ROUNDS):
     with contextlib.ExitStack() as stack:
         sites = []
         for number, kind in enumerate(kinds):
@@ -32,7 +32,7 @@ def train(hub, kinds):
             optimizer = kind(model.parameters(), 0.01)
             learner = hub.learner(model, f"site-{number}", optimizer=optimizer, tokens_per_step=1)
             sites.append((model, optimizer, stack.enter_context(learner)))
-        goal = learner.global_step + NUM_ROUNDS
+        goal = learner.global_step + num_rounds
         while not learner.wait_synced(0.01, global_step=goal):
             for model, optimizer, _ in sites:
                 optimizer.zero_grad()
@@ -81,3 +81,33 @@ async def test_a_run_that_has_flattened_goes_on_when_its_learners_claim_muon(tmp
     """Learners of earlier releases claim nothing, so an upgrade looks like this."""
     assert await is_flattened(tmp_path, [torch.optim.SGD])
     assert await is_flattened(tmp_path, [Muon])
+
+
+async def is_flattened_after_a_sync(store, **length):
+    """Trains three learners with Muon for a sync, and then says what the next rounds do."""
+    run = settings("run", num_learners=3, quorum=3, **length)
+    async with running(store, 1, run) as hub:
+        await asyncio.to_thread(train, hub, [Muon] * 3, NUM_ROUNDS + 2)
+        with mock.patch.object(isoloco_wide, "flatten", wraps=isoloco_wide.flatten) as flatten:
+            await asyncio.to_thread(train, hub, [Muon] * 3)
+    return flatten.called
+
+
+@pytest.mark.parametrize(
+    ("length", "expected"),
+    [
+        ({"total_tokens": 3 * 600}, False),
+        ({"total_tokens": 3 * 2400}, True),
+        ({"total_global_steps": 100}, False),
+        ({}, True),
+    ],
+    ids=str,
+)
+async def test_more_learners_leave_it_to_muon_only_in_a_short_run(length, expected, tmp_path):
+    assert await is_flattened_after_a_sync(tmp_path, **length) == expected
+
+
+async def test_a_short_run_flattens_once_it_has_grown_long(tmp_path, monkeypatch):
+    assert not await is_flattened_after_a_sync(tmp_path, total_global_steps=100)
+    monkeypatch.setattr("decoupled_diloco.recipes.SHORT_RUN_STEPS", NUM_ROUNDS)
+    assert await is_flattened(tmp_path, [Muon] * 3, total_global_steps=100)
