@@ -228,7 +228,7 @@ def parse_lines(lines: Iterable[Line], process: str, process_run: int = 0) -> Re
     records = Records()
     for line in lines:
         try:
-            values = _decode(line.text)
+            values = json.loads(line.text)
             kind = values["kind"]
             if kind == "step":
                 records.steps.append(_step(values, process_run))
@@ -246,13 +246,6 @@ def parse_lines(lines: Iterable[Line], process: str, process_run: int = 0) -> Re
                 if len(records.problems) < MAX_PROBLEMS:
                     records.problems.append(f"{line.file_name} line {line.number} cannot be read")
     return records
-
-
-def _decode(text: str) -> Any:  # noqa: ANN401 - any JSON value
-    try:
-        return msgspec.json.decode(text)
-    except (msgspec.DecodeError, ValueError):
-        return json.loads(text)  # Only this slower parser accepts the NaN of a diverged loss.
 
 
 def _step(values: dict[str, Any], process_run: int) -> Step:
