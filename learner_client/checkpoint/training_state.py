@@ -21,7 +21,6 @@ from typing import Any, Final, NamedTuple, Protocol
 
 import numpy as np
 import torch
-import xxhash
 from safetensors import SafetensorError, safe_open
 from torch import nn
 
@@ -51,9 +50,7 @@ INDEX: Final = "index"
 """The key in ``extra`` of an island's index of its files."""
 
 
-_DIGEST: Final = "xxh3_128"
-_OLD_DIGEST: Final = "sha256"
-"""Releases up to 0.8.0 wrote this one, which takes ten times as long."""
+_DIGEST: Final = "sha256"
 _NOTES_DIGEST: Final = "notes_sha256"
 """The digest of the notes, which the main one does not cover."""
 _HEADER_BYTES: Final = 1024
@@ -202,7 +199,7 @@ def save_training_state(path: Path | Url | str, state: TrainingState) -> None:
 
 def _slices_of(state: TrainingState) -> Iterator[memoryview]:
     entries = [safetensors_io.make_lazy(*item) for item in state._flat().items()]
-    metadata = {_DIGEST: _digest(entries, _DIGEST)}
+    metadata = {_DIGEST: _digest(entries)}
     if "origin" in state.learner:
         metadata["origin"] = json.dumps(json_from(state.learner["origin"]))
         metadata["global_step"] = str(int(state.learner["versions"][:, 1].max()))
@@ -268,8 +265,7 @@ def _load(path: Path, source: Path | Url) -> TrainingState:
                 tensors = {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118
         except (SafetensorError, ValueError, RuntimeError) as error:
             raise _corrupt(source, str(error)) from None
-    kind = _OLD_DIGEST if _OLD_DIGEST in metadata else _DIGEST
-    if metadata.get(kind) != _digest(safetensors_io.make_all_lazy(tensors), kind):
+    if metadata.get(_DIGEST) != _digest(safetensors_io.make_all_lazy(tensors)):
         raise _corrupt(source, "its digest does not match")
     if metadata.get(_NOTES_DIGEST) not in (None, _digest_notes(metadata)):
         raise _corrupt(source, "the digest of its notes does not match")
@@ -306,8 +302,8 @@ def _check_model(state: Tensors, targets: Tensors) -> None:
 # -- files -----------------------------------------------------------------------------------
 
 
-def _digest(entries: list[safetensors_io.LazyTensor], kind: str) -> str:
-    digest = xxhash.xxh3_128() if kind == _DIGEST else hashlib.sha256()
+def _digest(entries: list[safetensors_io.LazyTensor]) -> str:
+    digest = hashlib.sha256()
     for entry in sorted(entries, key=lambda x: x.name):
         digest.update(f"{entry.name} {entry.dtype} {entry.shape}\n".encode())
         digest.update(bytes_of(entry.load().reshape(-1)))

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import hashlib
 import random
 
 import numpy as np
 import pytest
 import torch
-from safetensors.torch import save_file
 from torch import nn
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
@@ -117,20 +115,6 @@ def test_damage_anywhere_in_the_file_is_noticed(tmp_path):
     with pytest.raises(DilocoError) as refused:
         load_training_state(path)
     assert refused.value.reason is Reason.STORAGE_FAILED
-
-
-def test_a_file_with_the_digest_of_earlier_releases_is_still_checked(tmp_path):
-    path = tmp_path / "state.safetensors"
-    tensors = Process(1).capture().to_dict()
-    digest = hashlib.sha256()
-    for name, x in sorted(tensors.items()):
-        digest.update(f"{name} {x.dtype} {tuple(x.shape)}\n".encode() + x.numpy().tobytes())
-    save_file(tensors, path, {"sha256": digest.hexdigest()})
-    torch.testing.assert_close(load_training_state(path).to_dict(), tensors)
-    tensors["rng.python"][0] ^= 1
-    save_file(tensors, path, {"sha256": digest.hexdigest()})
-    with pytest.raises(DilocoError, match="its digest does not match"):
-        load_training_state(path)
 
 
 def test_a_file_that_cannot_be_written_leaves_the_one_before(tmp_path, monkeypatch):
