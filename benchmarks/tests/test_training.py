@@ -326,14 +326,14 @@ def test_a_ledger_continues_only_on_its_text(tmp_path):
         Ledger(path, "another")
 
 
-def test_the_defaults_set_only_the_fleet_and_its_timeouts(tmp_path):
+def test_the_defaults_set_only_the_fleet_its_length_and_its_timeouts(tmp_path):
     flags = synchronizer_flags(
         Row(plan.DEFAULTS, {}, plan.HUB_LOST, step_s=0.03), tmp_path, STANDBY
     )
     assert cli.commands["serve"].make_context("serve", list(flags)).params["insecure"]
     names = {x.partition("=")[0].removeprefix("--") for x in flags}
     fleet = {"insecure", "address", "store", "num-learners", "peers", "redis", "key-file"}
-    assert all(x.endswith("-s") for x in names - fleet)
+    assert all(x.endswith("-s") for x in names - fleet - {"total-tokens"})
 
 
 @pytest.mark.release
