@@ -18,10 +18,13 @@ _SECRET: Final = re.compile(
     rb"""PRIVATE\ KEY-----
     | (?: secret | passw(?:or)?d | (?:api|access|client|private|secret|wandb)[_-]?key(?:-data)?
         | (?:(?:access|api|auth|hf|hub|refresh)[_-]?|(?<![\w-]))token )
-      ["']?[ \t]*[:=][ \t]*["']? (?!null|none|true|false) [\w/+]""",
+      (?: "\s*[:=]\s*" | '?[ \t]*[:=][ \t]*["']? ) (?!null|none|true|false) [\w/+]""",
     re.IGNORECASE | re.VERBOSE,
 )
-"""A key, or a setting that is named like a secret and has a literal value."""
+"""A key, or a setting that is named like a secret and has a literal value.
+
+After a name in double quotes, only a string counts, because a vocabulary maps words to numbers.
+"""
 
 
 class ImageFiles(NamedTuple):
@@ -56,13 +59,18 @@ def choose_files(words: Iterable[str]) -> ImageFiles:
             is_settings = path.suffix in _SETTINGS and is_wanted and path.is_file()
             if path.suffix in _CODE:
                 lines.add(f"!{Path(_escaped(path.parent), f'*{path.suffix}')}")
-            elif is_settings and _SECRET.search(path.read_bytes()):
+            elif is_settings and _holds_secret(path):
                 left_out[path] = "it seems to hold a secret; pass that in a variable or a mount"
             elif is_settings or _PACKAGING.fullmatch(path.name):
                 lines.add(f"!{_escaped(path)}")
             elif path in named:
                 left_out[path] = "it is neither code nor settings; mount it, or list it there"
     return ImageFiles("\n".join(sorted(lines)), left_out)
+
+
+def _holds_secret(path: Path) -> bool:
+    """Without its zero bytes, a file in UTF-16 shows its ASCII too."""
+    return _SECRET.search(path.read_bytes().replace(b"\0", b"")) is not None
 
 
 def _escaped(path: Path) -> str:

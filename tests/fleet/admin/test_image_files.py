@@ -48,16 +48,17 @@ def test_only_code_and_settings_reach_the_image(tmp_path, monkeypatch):
         ("hub:\n  token: hf_abc", True),
         ("AWS_SECRET_ACCESS_KEY = 'abc'", True),
         ("redis_password: 1234", True),
+        ('{"unk_token": "unk", "vocab": {"secret": 21078, "token": 30001}}', False),
         ("eos_token: end\nmax_tokens: 5\ntokenizer: gpt2\ntext_key: body", False),
         ("hf_token: null\napi_key: ${oc.env:KEY}\npassword: ''\ntoken:\n  size: 4", False),
     ],
 )
 def test_settings_that_hold_a_secret_stay_out(text, is_secret, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    settings = {"configs/a.yaml", "account.json"}
+    settings = {"configs/a.yaml": "utf-8", "account.json": "utf-16"}
     create({"train.py", *settings})
-    for name in settings:
-        Path(name).write_text(text)
+    for name, encoding in settings.items():
+        Path(name).write_text(text, encoding)
     result = diloco("init", "train.py", "--", "--account", "account.json")
     assert files_in_image() == {"train.py", *(() if is_secret else settings)}
     assert result.output.count("seems to hold a secret") == 2 * is_secret
