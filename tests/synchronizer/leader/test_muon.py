@@ -111,3 +111,21 @@ async def test_a_short_run_flattens_once_it_has_grown_long(tmp_path, monkeypatch
     assert not await is_flattened_after_a_sync(tmp_path, total_global_steps=100)
     monkeypatch.setattr("decoupled_diloco.recipes.SHORT_RUN_STEPS", NUM_ROUNDS)
     assert await is_flattened(tmp_path, [Muon] * 3, total_global_steps=100)
+
+
+async def test_a_scripts_pass_shows_that_the_run_is_short(tmp_path, caplog):
+    def site(hub, name):
+        model = nn.Sequential(*(nn.Linear(8, 8, bias=False) for _ in range(4)))
+        optimizer = Muon(model.parameters(), 0.01)
+        loader = torch.utils.data.DataLoader(torch.ones(60, 8))
+        with hub.learner(model, name, optimizer=optimizer, tokens_per_step=1) as learner:
+            for batch in learner.batches(loader):
+                model(batch).square().mean().backward()
+                optimizer.step()
+                learner.wait_synced(0.02, global_step=learner.global_step + 1)
+
+    caplog.set_level("INFO")
+    run = settings("run", num_learners=3, data_mode="leases", epochs=1, total_global_steps=0)
+    async with running(tmp_path, 1, run) as hub:
+        await asyncio.gather(*(asyncio.to_thread(site, hub, f"site-{x}") for x in range(3)))
+    assert LINE in caplog.text
