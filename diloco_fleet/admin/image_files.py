@@ -69,7 +69,7 @@ def choose_files(words: Iterable[str]) -> ImageFiles:
 
 
 def _holds_secret(path: Path) -> bool:
-    """Without its zero bytes, a file in UTF-16 shows its ASCII too."""
+    """Drops zero bytes before the search, so that it also works on a file in UTF-16."""
     return _SECRET.search(path.read_bytes().replace(b"\0", b"")) is not None
 
 

@@ -115,7 +115,8 @@ def command(
         "image_files": image_files.lines,
     }
     written = {file: _write(Path(file), fields) for file in _FILES}
-    for path, why in sorted(image_files.left_out.items()) if written[".dockerignore"] else ():
+    left_out = image_files.left_out if written[".dockerignore"] else {}
+    for path, why in sorted(left_out.items()):
         click.echo(f".dockerignore keeps {shlex.quote(str(path))} out of the image, because {why}")
     summary = _ALL_WRITTEN if all(written.values()) else _SOME_KEPT
     click.echo(f"\n{summary.substitute(fields)}\n{_NEXT_STEPS.substitute(fields)}")

@@ -1,7 +1,7 @@
 """Decides once whether a run flattens its rounds, and holds the run to that.
 
-The first round decides if the recipe leaves the flattening to the Muon of a few learners. With more
-of them, that is right only in a short run, so the end of the first sync decides. Otherwise the
+If one or two learners use Muon, the first round leaves the flattening to it. A larger fleet does so
+only in a short run, and estimates its length at the end of the first sync. In all other cases, the
 first round that knows the fleet's pace judges the hub. Every record repeats the decision, so it
 outlasts failovers, restarts and restores. Only a branch, another recipe, or a short run that has
 grown long decides anew. A run that flattens takes plain steps only while that is impossible, as
@@ -118,9 +118,11 @@ class Flattening:
         state = self._deps.core.state
         run = state.settings
         if run.total_global_steps:
-            done, total = state.committed, run.total_global_steps
+            done = state.committed
+            total = run.total_global_steps
         elif run.total_tokens:
-            done, total = state.num_tokens, run.total_tokens
+            done = state.num_tokens
+            total = run.total_tokens
         else:
             done, total = self._count_samples()
         num_steps = sum(x.local_step for x in state.roster) / run.num_learners
