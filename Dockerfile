@@ -5,11 +5,11 @@
 #                 docker build --target learner --build-arg TORCH_INDEX=https://download.pytorch.org/whl/cu130 .
 #                 cu130 serves GPUs from Turing to Blackwell, with driver 580 or later; cu126 lacks Blackwell
 #   COMPILER      yes adds the compiler and headers that torch.compile needs; auto does for a GPU build
-#   BASE          a Debian with Python 3.11 or later, by tag or digest
+#   BASE          a Debian with Python 3.14 or later, by tag or digest
 #   VERSION, REVISION   for the labels
 #
 # A torch wheel in wheels/ is taken instead of the index's; it enters no layer.
-ARG BASE=python:3.11-slim-bookworm
+ARG BASE=python:3.14-slim-bookworm
 ARG COMPILER=auto
 ARG VERSION=0.9.0
 ARG REVISION=unknown

@@ -76,7 +76,7 @@ help:
 	@echo 'make test-jax     from a wheel, JAX learners: sharded, beside PyTorch, and through kills'
 	@echo 'make test-lowest  tests with every dependency but torch at its lowest declared version'
 	@echo 'make test-newest  the same tests with the newest versions, as a fresh pip install gets them'
-	@echo 'make test-lowest-torch, test-newest-python   the fast tests and fleets on torch 2.6, or Python 3.14; needs micromamba'
+	@echo 'make test-lowest-torch, test-newest-python   the fast tests and fleets on torch 2.10, or Python 3.15; needs micromamba'
 	@echo 'make test-containers   run a fleet of containers and test it; starts an engine if need be'
 	@echo 'make test-k8s     start Kubernetes clusters here and test fleets on them; KUBECONFIG=FILE IMAGE=NAME:TAG tests yours'
 	@echo 'make test-slurm   start a private Slurm of two nodes here and test examples/slurm on it; needs root'
@@ -106,7 +106,7 @@ help:
 	@echo 'ARGS="..."        more arguments for run, test, chaos, storm, load, fuzz, audit, test-containers, test-k8s, test-slurm, proof-NAME'
 	@echo 'TORCH=cpu|cuda|existing   which torch .venv has; existing keeps the one of your Python'
 	@echo 'TORCH_INDEX=URL   extra package index for torch; empty for none'
-	@echo 'PYTHON=PATH       the Python that .venv is made with, 3.11 or later'
+	@echo 'PYTHON=PATH       the Python that .venv is made with, 3.14 or later'
 
 .PHONY: run
 run: $(STAMP)
@@ -222,33 +222,26 @@ test-lowest test-newest: test-%: $(STAMP)
 	@$(BIN)/python scripts/bounds_environment.py $* --venv .make/$* --integrations
 	@$(PYTEST_ENV) .make/$*/bin/python $(BOUNDS_PYTEST) $(BOUNDS_EXTRAS) $(ARGS)
 
-# conda-forge has Pythons with CPU builds of torch. The rest is installed as for a user's own torch.
-CONDA_lowest-torch := python=3.11 'pytorch=2.6=cpu_generic*'
-CONDA_newest-python := python=3.14 'pytorch=*=cpu_generic*'
-# The FSDP2 of torch 2.6 does not run on CPUs.
-ISLANDS_lowest-torch := (ddp or tp) and not fsdp2
-ISLANDS_newest-python := fsdp2 and not tp
-# A fleet of the shipped trainer, islands, and a script whose loader's workers get SIGTERM.
-VERSION_FLEETS = tests/integration/test_fleet_single.py tests/gpu/test_training.py \
+# conda-forge supplies each Python. The rest is installed as for a user's own torch.
+PYTHON_lowest-torch := 3.14
+TORCH_lowest-torch := torch==2.10.*
+PYTHON_newest-python := 3.15
+TORCH_newest-python := torch
+# A fleet of the shipped trainer, an island, and a script whose loader's workers get SIGTERM.
+VERSION_FLEETS := tests/integration/test_fleet_single.py tests/gpu/test_training.py \
 	tests/learner/services/test_loader_workers.py tests/learner/test_ordinary_scripts.py \
-	-k 'one_learner_is_a_fleet or (every_copy and $(ISLANDS_$*)) or forkserver'
+	-k 'one_learner_is_a_fleet or (every_copy and fsdp2 and not tp) or forkserver'
 
 .PHONY: test-lowest-torch test-newest-python
-# There, SequentialLR warns about a call of its own, and DTensor about any mesh of CPUs.
-test-lowest-torch: PYTEST += -W 'ignore:The epoch parameter' -W 'ignore:DTensor random operators'
-# There, Hypothesis warns about its own generator, and Python about an argument that is wrong on purpose.
-test-newest-python: PYTEST += -W 'ignore:It looks like `register_random`' -W 'ignore:argument must be 3-item tuple'
-# grpcio's wheel would load the system's C++ library first, which may be too old for this torch.
-test-lowest-torch test-newest-python: CONDA_ENV = $(PYTEST_ENV) \
-	LD_PRELOAD='$(CURDIR)/.make/$*/conda/lib/libstdc++.so.6'
 test-lowest-torch test-newest-python: test-%:
 	@command -v micromamba >/dev/null || { echo 'error: $@ needs micromamba on the PATH' >&2; exit 69; }
 	@rm -rf .make/$*
 	@micromamba create --yes --quiet --prefix '$(CURDIR)/.make/$*/conda' \
-		--override-channels --channel conda-forge $(CONDA_$*)
+		--override-channels --channel conda-forge python=$(PYTHON_$*) pip
+	@.make/$*/conda/bin/python -m pip install -qq --no-compile '$(TORCH_$*)'
 	@PYTHON='$(CURDIR)/.make/$*/conda/bin/python' scripts/setup.sh --venv .make/$*/venv --torch existing
-	@$(CONDA_ENV) .make/$*/venv/bin/python $(PYTEST) -n 3 --tier=fast $(ARGS)
-	@TEST_DEVICE=cpu $(CONDA_ENV) .make/$*/venv/bin/python $(PYTEST) --fresh-processes $(VERSION_FLEETS) $(ARGS)
+	@$(PYTEST_ENV) .make/$*/venv/bin/python $(PYTEST) -n 3 --tier=fast $(ARGS)
+	@TEST_DEVICE=cpu $(PYTEST_ENV) .make/$*/venv/bin/python $(PYTEST) --fresh-processes $(VERSION_FLEETS) $(ARGS)
 
 # The parts run in sequence, even with -j, because each needs the whole machine. A failure does not
 # stop later parts, so one long run shows every failure.

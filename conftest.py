@@ -1,7 +1,5 @@
 """What every test shares: plugins, the order of files, a clean environment and one thread each."""
 
-from __future__ import annotations
-
 import gc
 import logging
 import math

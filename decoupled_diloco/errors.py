@@ -8,8 +8,6 @@ determines the exit code. Codes are never renamed or reused.
       UsageError (ValueError)   the user's mistake: settings, data, files, arguments
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final

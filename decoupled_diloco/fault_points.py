@@ -7,8 +7,6 @@ log, including their restarts. The script can also skew each process's wall cloc
 make its disk hang (see `Faults.wait_for_disk`).
 """
 
-from __future__ import annotations
-
 import fcntl
 import functools
 import json
@@ -167,7 +165,7 @@ class Faults:
             return 0.0
         try:
             return float((self.clock / self.process).read_text(encoding="utf-8"))
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return 0.0
 
     def wait_for_disk(self, path: Path) -> None:

@@ -1,7 +1,5 @@
 """Writes files atomically, creates private folders, and converts disk errors to ``DilocoError``."""
 
-from __future__ import annotations
-
 import errno
 import os
 import stat
@@ -10,7 +8,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
-from decoupled_diloco import open_files
+from decoupled_diloco import open_files, presence
 from decoupled_diloco.errors import DilocoError, Reason
 
 NO_ROOM: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
@@ -54,7 +52,7 @@ def make_private_folder(path: Path) -> None:
     Raises:
         OSError: as `Path.mkdir`.
     """
-    if not path.parent.exists():
+    if not presence.exists(path.parent):
         make_private_folder(path.parent)
     is_shared = bool(path.parent.stat().st_mode & stat.S_ISGID)
     # It may have no default ACL, this may not be Linux, or the path may lie in memory.

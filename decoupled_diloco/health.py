@@ -3,8 +3,6 @@
 It imports neither torch nor our protos: an engine runs it every few seconds.
 """
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 from typing import Final

@@ -1,7 +1,5 @@
 """Reads the cores, memory and disk space of this machine, within the cgroups of this process."""
 
-from __future__ import annotations
-
 import math
 import os
 import shutil
@@ -12,6 +10,8 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 import psutil
+
+from decoupled_diloco import presence
 
 _ROOT: Final = Path("/")
 
@@ -91,7 +91,7 @@ def memory_limit(root: Path = _ROOT) -> int | None:
     """Returns the most bytes that this process could hold, with swap, or None if unknown."""
     try:
         return _limit_of(_cgroups(root), root)
-    except (OSError, KeyError):
+    except OSError, KeyError:
         return None
 
 
@@ -126,7 +126,7 @@ def free_disk(folder: Path) -> int | None:
 
 def nearest_existing(folder: Path) -> Path:
     """Returns a folder if it exists, and otherwise its nearest parent that does."""
-    return next(x for x in (folder, *folder.absolute().parents) if x.exists())
+    return next(x for x in (folder, *folder.absolute().parents) if presence.exists(x))
 
 
 def _cgroups(root: Path) -> list[tuple[Path, _Files]]:
@@ -162,7 +162,7 @@ def _limit_of(cgroups: Sequence[tuple[Path, _Files]], root: Path) -> int:
 def _lowered(limit: int, path: Path) -> int:
     try:
         return min(limit, _number(path))
-    except (OSError, ValueError):  # not mounted here, or "max"
+    except OSError, ValueError:  # not mounted here, or "max"
         return limit
 
 

@@ -8,19 +8,15 @@ An array is *private* if no code outside this project ever refers to it. A fork 
 this project's objects can give up such arrays; see `discard_private`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import mmap
 import threading
 import weakref
 from collections import deque
-from typing import Final, TypeVar
+from typing import Final
 
 import numpy as np
 from numpy.typing import NDArray
-
-T = TypeVar("T", bound=np.generic)
 
 _MIN_BYTES: Final = 1 << 20
 """Smaller arrays come from ``malloc``, which recycles them itself."""
@@ -106,7 +102,7 @@ class Pool:
         self._idle.remove(mapping := min(near, key=lambda x: abs(len(x) - num_bytes)))
         try:
             mapping.resize(num_bytes)
-        except (BufferError, OSError, SystemError):  # still exported, or there is no mremap
+        except BufferError, OSError, SystemError:  # still exported, or there is no mremap
             return None
         return mapping
 
@@ -125,7 +121,9 @@ def _new_mapping(num_bytes: int) -> mmap.mmap:
 _POOL: Final = Pool()
 
 
-def empty(num_elements: int, dtype: type[T], *, is_private: bool = False) -> NDArray[T]:
+def empty[T: np.generic](
+    num_elements: int, dtype: type[T], *, is_private: bool = False
+) -> NDArray[T]:
     """Returns an uninitialized, writable vector, like ``numpy.empty``."""
     num_bytes = num_elements * np.dtype(dtype).itemsize
     if num_bytes < _MIN_BYTES:
@@ -133,7 +131,9 @@ def empty(num_elements: int, dtype: type[T], *, is_private: bool = False) -> NDA
     return _POOL.take(num_bytes, is_private=is_private).view(dtype)
 
 
-def zeros(num_elements: int, dtype: type[T], *, is_private: bool = False) -> NDArray[T]:
+def zeros[T: np.generic](
+    num_elements: int, dtype: type[T], *, is_private: bool = False
+) -> NDArray[T]:
     """Returns a vector of zeros that takes memory only once written, and none after it is freed.
 
     ``numpy.zeros`` does neither where ``malloc`` is tuned to keep large blocks.

@@ -1,7 +1,5 @@
 """The limit on open files, which bounds the connections of a server or a rank."""
 
-from __future__ import annotations
-
 import errno
 import os
 import resource

@@ -3,8 +3,6 @@
 The settings import this module, so it loads a class, and with it NumPy, only on request.
 """
 
-from __future__ import annotations
-
 import functools
 import inspect
 import pkgutil

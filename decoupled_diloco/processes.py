@@ -1,7 +1,5 @@
 """Describes the end of a process, and on Linux finds and ends its descendants."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import signal

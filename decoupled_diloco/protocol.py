@@ -13,8 +13,6 @@ Changes by version:
   ignores those that it does not know. It sends the departed learners only when they change.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

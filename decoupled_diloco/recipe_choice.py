@@ -1,7 +1,5 @@
 """Loads the settings of a run over its stored ones, and describes its recipe."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import asdict
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """The named sets of defaults for merging and for the traffic."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Settings of a run. The synchronizer owns them and serves them to the learners."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from math import inf

@@ -1,7 +1,5 @@
 """Runs file operations on a thread of their own, so that storage that hangs stops no caller."""
 
-from __future__ import annotations
-
 import atexit
 import logging
 import os
@@ -98,7 +96,7 @@ class Spool:
         """Queues a job, or runs it where no thread can. Returns the time."""
         now = time.monotonic()
         if self._has_threads:
-            # Python 3.12 starts no thread in an exit handler.
+            # Python starts no thread in an exit handler.
             with self._changed, suppress(RuntimeError):
                 if self._thread is None:
                     thread = Thread(target=self._work, name="spool", daemon=True)

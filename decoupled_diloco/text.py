@@ -1,7 +1,5 @@
 """Makes text from users, files and peers safe to show."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

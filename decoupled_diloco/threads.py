@@ -1,7 +1,5 @@
 """Threads and pools that begin with their creator's per-thread state, such as its current GPU."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import threading

@@ -1,7 +1,5 @@
 """The ``diloco`` command. Each subcommand is a module in `diloco_fleet.commands`."""
 
-from __future__ import annotations
-
 import importlib
 from collections.abc import Mapping, Sequence
 from types import MappingProxyType

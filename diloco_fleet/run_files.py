@@ -1,7 +1,5 @@
 """The layout of a run directory, its lock, and the search for running fleets."""
 
-from __future__ import annotations
-
 import dataclasses
 import fcntl
 import json

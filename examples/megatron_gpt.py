@@ -10,8 +10,6 @@ let every rank read a `FleetBatchSampler`.
 offloaded, precision-aware and layer-wise optimizers. Transformer Engine and Apex are untested.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 from collections.abc import Iterator, Sequence

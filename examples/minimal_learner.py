@@ -9,8 +9,6 @@ fp32. It draws its own data. Unlike a real learner, it waits for the network bet
 `diloco run` cannot supervise it, because that follows the journal that a `Learner` writes.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import json

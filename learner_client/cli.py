@@ -1,12 +1,10 @@
 """``diloco-learner``: commands that run the shipped trainer and the evaluator."""
 
-from __future__ import annotations
-
 import os
 import socket
 import traceback
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
@@ -27,8 +25,6 @@ from learner_client.config.settings import EvaluatorSettings, LearnerSettings
 from learner_client.launcher.container import run_command
 from learner_client.monitoring.failures import tell_hub
 from learner_client.train.stopping import stop_on_signals
-
-T = TypeVar("T")
 
 SECTIONS: dict[str, type[Any]] = {"learner": LearnerSettings, "evaluator": EvaluatorSettings}
 
@@ -107,7 +103,7 @@ def serve_checkpoints_command(folder: Path, key: Path | None, insecure: bool) ->
     FolderServer(("::" if socket.has_dualstack_ipv6() else "", PORT), folder, key).serve_forever()
 
 
-def _load(
+def _load[T](
     cls: type[T], section: str, command: str, flags: dict[str, object], file: Path | None
 ) -> Loaded[T]:
     """Loads a section's settings. ``command`` names the setting that runs a user's program."""

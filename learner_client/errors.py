@@ -8,8 +8,6 @@ process joined under the same learner id) and permanent rejections, such as LAYO
 the run at the address was replaced. Transient errors are logged and counted instead.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError

@@ -1,7 +1,5 @@
 """``Evaluator``: measures a run's shared model while it trains, with any script's own model."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os
@@ -12,7 +10,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Final, Self, SupportsFloat, TypeVar
+from typing import Any, Final, Self, SupportsFloat
 
 import safetensors.torch
 import torch
@@ -34,8 +32,6 @@ from learner_client.published.following import Follower
 from learner_client.published.loading import Targets
 from learner_client.published.model import PublishedModel
 from learner_client.sync.observer import Published
-
-T = TypeVar("T")
 
 _LOG = logging.getLogger(__name__)
 
@@ -213,10 +209,10 @@ class Evaluator:
         )
         stack.callback(self._follower.close)
 
-    def _on_root(self, work: Callable[[], T]) -> T:
+    def _on_root[T](self, work: Callable[[], T]) -> T:
         return work() if self._ranks is None else self._ranks.on_root(work, may_wait=True)
 
-    def _on_each(self, work: Callable[[], T]) -> T:
+    def _on_each[T](self, work: Callable[[], T]) -> T:
         return work() if self._ranks is None else self._ranks.on_each(work)
 
     def _is_due(self, newest: Published) -> bool:

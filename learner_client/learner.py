@@ -1,12 +1,10 @@
 """``Learner``: connects a training loop to a run."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Literal, Self, TypeVar
+from typing import Any, Literal, Self
 
 from torch import Tensor, nn
 from torch.optim import Optimizer
@@ -44,8 +42,6 @@ from learner_client.services.schedule import GlobalSchedule
 from learner_client.services.script import ScriptWarning
 from learner_client.session import Session, View
 from learner_client.state.view import grant_of
-
-T = TypeVar("T")
 
 
 class Learner(Participant):
@@ -301,7 +297,7 @@ class Learner(Participant):
         grant_of(exchange)  # Raises before the join.
         return exchange.core.local_step, self._root.progress
 
-    def _call(self, name: str, work: Callable[[Session], T]) -> T:
+    def _call[T](self, name: str, work: Callable[[Session], T]) -> T:
         return work(self._root)
 
     def _send_step(

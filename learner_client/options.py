@@ -1,7 +1,5 @@
 """The arguments of ``Learner`` and ``Island``, resolved once against the ``DILOCO_*`` variables."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, fields

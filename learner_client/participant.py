@@ -1,7 +1,5 @@
 """``Participant``: the training loop's interface to a run, shared by ``Learner`` and ``Island``."""
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import hashlib
@@ -15,7 +13,7 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from types import TracebackType
-from typing import Final, Self, TypeVar
+from typing import Final, Self
 
 import torch
 from torch.optim import LBFGS, Optimizer
@@ -72,7 +70,6 @@ _COMPLETE_LINE: Final = (
     "end, so leave the budget out for a loop of epochs. To evaluate, read the loader itself"
 )
 
-T = TypeVar("T")
 
 Step = tuple[int, float | None, int | None]
 """The tokens, the loss and the leased samples of an inner step."""
@@ -245,7 +242,7 @@ class Participant(ABC):
         return view.local_step, view.progress
 
     @abstractmethod
-    def _call(self, name: str, work: Callable[[Session], T]) -> T:
+    def _call[T](self, name: str, work: Callable[[Session], T]) -> T:
         """Runs ``work`` on the session, and returns its result, a JSON value, on every rank."""
 
     @abstractmethod
@@ -434,7 +431,7 @@ class Participant(ABC):
         loaders = combine_ranks(session.exchange.core.local_step + 1, notes)
         session.step(*step, self._probe.signals(loaders))
 
-    def batches(
+    def batches[T](
         self,
         loader: Iterable[T],
         *,
@@ -519,7 +516,7 @@ class Participant(ABC):
         self._watchdog.on_iteration()
         self._same_batches.on_batch(batch)
 
-    def resume_loader(
+    def resume_loader[T](
         self,
         loader: Iterable[T],
         *,
@@ -554,7 +551,7 @@ class Participant(ABC):
             reader.begin()
         return Batches(reader)
 
-    def _may_go_on(self, cursor: Cursor[T]) -> bool:
+    def _may_go_on[T](self, cursor: Cursor[T]) -> bool:
         """Whether ``batches`` yields another batch. The first call also positions the cursor."""
         if not cursor.has_begun:
             self._check_cursor(cursor)
@@ -580,7 +577,7 @@ class Participant(ABC):
                 cursor.begin()
         return True
 
-    def _check_cursor(self, cursor: Cursor[T]) -> None:
+    def _check_cursor[T](self, cursor: Cursor[T]) -> None:
         if not self._options.is_local:
             _check_workers(cursor.loader)
         cursor.check()

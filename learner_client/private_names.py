@@ -1,7 +1,5 @@
 """Looks up other libraries' private names when they are needed, since any release may drop one."""
 
-from __future__ import annotations
-
 import logging
 import operator
 import pkgutil
@@ -30,7 +28,7 @@ def private_name(path: str, *, without: str, warn: Warn = log_warning) -> Any:  
     """
     try:
         return pkgutil.resolve_name(path)
-    except (ImportError, AttributeError):
+    except ImportError, AttributeError:
         library = path.replace(":", ".").partition(".")[0]
         _warn_of_absence(library, path.replace(":", "."), without, warn)
         return None

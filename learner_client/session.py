@@ -4,8 +4,6 @@ It is the ``Learner`` of examples/reference.py with a network in place of the in
 nothing in the process. `wiring` builds its components.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

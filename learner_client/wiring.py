@@ -1,7 +1,5 @@
 """Builds the components of a `Session` from the arguments, and connects them."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import os

@@ -15,8 +15,6 @@ Exits with 1 if an advisory concerns a pinned version, nothing requires a pinned
 lock and the environment differ.
 """
 
-from __future__ import annotations
-
 import argparse
 import importlib.metadata
 import re

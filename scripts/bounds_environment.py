@@ -5,8 +5,6 @@ It is a layer over the environment whose Python runs this, and keeps that one's 
 tools. The integrations get a separate layer, because they restrict the versions of other packages.
 """
 
-from __future__ import annotations
-
 import argparse
 import importlib.metadata
 import subprocess

@@ -8,15 +8,16 @@
 #
 # Where Docker is installed and a registry answers, `up` does next to nothing. Else, on Debian 12 as root,
 # it installs and starts Docker from Debian's packages, and where no registry can be reached, makes
-# stand-ins for the base images from Debian's packages under the same names: python:3.11-slim-bookworm,
-# redis:7-bookworm, prom/prometheus, haproxy. From nothing that takes 2 to 6 minutes.
+# stand-ins for the base images under the same names: python:3.14-slim-bookworm, redis:7-bookworm,
+# prom/prometheus, haproxy. Python comes from conda-forge, through micromamba, and the rest from Debian.
+# From nothing that takes 2 to 6 minutes.
 #
 # Exit codes: 0 done, 69 no engine can be had here (the reason is the last line), 1 anything else.
 set -euo pipefail
 
 STATE=${CONTAINER_ENGINE_STATE:-/var/tmp/decoupled-diloco-engine-$UID}
 PULL_TIMEOUT_S=90
-PYTHON_IMAGE=python:3.11-slim-bookworm
+PYTHON_IMAGE=python:3.14-slim-bookworm
 REDIS_IMAGE=redis:7-bookworm
 PROMETHEUS_IMAGE=prom/prometheus:v3.5.0
 HAPROXY_IMAGE=haproxy:3.2
@@ -139,9 +140,10 @@ standin() {
     "$PYTHON_IMAGE") cat <<EOF ;;
 FROM $BASE_IMAGE
 COPY ca/ /usr/local/share/ca-certificates/
+COPY python/ /opt/python/
 RUN update-ca-certificates && apt-get update \\
- && apt-get install -y --no-install-recommends python3.11 python3.11-venv libgomp1 netbase tzdata \\
- && rm -rf /var/lib/apt/lists/* && python3.11 -m venv /usr/local \\
+ && apt-get install -y --no-install-recommends libgomp1 netbase tzdata \\
+ && rm -rf /var/lib/apt/lists/* && /opt/python/bin/python -m venv /usr/local \\
  && printf '[global]\ncert = /etc/ssl/certs/ca-certificates.crt\n' > /etc/pip.conf
 ENV LANG=C.UTF-8
 CMD ["python3"]
@@ -178,12 +180,20 @@ EOF
     esac
 }
 
+# Debian 12 has no package of this Python.
+fetch_python() {
+    micromamba create --yes --quiet --prefix "$STATE/standin/python" --relocate-prefix /opt/python \
+        --override-channels --channel conda-forge python=3.14 >"$STATE/python.log" 2>&1 ||
+        unavailable "no registry answers, and micromamba cannot install Python 3.14" "$STATE/python.log"
+}
+
 # Stand-ins for those of some images that are not there.
 make_standins() {
     has_image "$BASE_IMAGE" || make_base
     rm -rf "$STATE/standin" && mkdir -p "$STATE/standin/ca" && touch "$STATE/standin/ca/.keep"
     # This machine's extra certificate authorities, so that pip in a build trusts them too.
     cp /usr/local/share/ca-certificates/*.crt "$STATE/standin/ca/" 2>/dev/null || true
+    has_image "$PYTHON_IMAGE" || fetch_python
     local image
     for image in "$@"; do
         has_image "$image" || standin "$image" | build_standin "$image"

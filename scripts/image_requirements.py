@@ -5,8 +5,6 @@ They are the dependencies of pyproject.toml and some of its extras. requirements
 as constraints, pins the versions. Needs nothing but the standard library.
 """
 
-from __future__ import annotations
-
 import argparse
 import re
 import tomllib

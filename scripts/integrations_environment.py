@@ -5,8 +5,6 @@ The layer holds one lock and sees the environment below it, torch included, thro
 Nothing is installed into that one, and no second torch is fetched.
 """
 
-from __future__ import annotations
-
 import argparse
 import importlib.metadata
 import site

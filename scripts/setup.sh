@@ -4,10 +4,10 @@
 set -euo pipefail
 
 usable() {
-    "$1" -c 'import sys, venv, ensurepip; sys.exit(sys.version_info < (3, 11))' >/dev/null 2>&1
+    "$1" -c 'import sys, venv, ensurepip; sys.exit(sys.version_info < (3, 14))' >/dev/null 2>&1
 }
 
-candidates=(python3 python3.11 python3.12 python3.13 python3.14 python)
+candidates=(python3.14 python3 python3.15 python)
 if [[ -n "${PYTHON:-}" ]]; then
     candidates=("$PYTHON")
 fi
@@ -20,6 +20,6 @@ for candidate in "${candidates[@]}"; do
         exec "$candidate" "$(dirname "$0")/setup_environment.py" "$@"
     fi
 done
-echo "error: no usable Python among: ${candidates[*]}; it must be 3.11 or later, with its venv" \
+echo "error: no usable Python among: ${candidates[*]}; it must be 3.14 or later, with its venv" \
     "module (Debian and Ubuntu: apt install python3-venv); name one with make PYTHON=/path/to/python" >&2
 exit 64

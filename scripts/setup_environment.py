@@ -8,8 +8,6 @@ Run it with the Python that the environment shall have; it needs nothing but the
     --torch existing  the torch of this Python, never replaced; it must be in pyproject's range
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json
@@ -32,6 +30,8 @@ LOCK = ROOT / "requirements.lock"
 CHOICE_FILE = "diloco-torch"
 CPU_INDEX = "https://download.pytorch.org/whl/cpu"
 PROBE_TIMEOUT_S = 5.0
+PINNED_TORCH_PYTHON = (3, 14)
+"""The last Python for which the torch of requirements.lock has a build."""
 
 
 def main() -> None:
@@ -100,7 +100,7 @@ def find_existing_torch() -> str:
 
 
 def torch_range() -> str:
-    """The range of torch that pyproject.toml accepts, for example ``>=2.6,<3``."""
+    """The range of torch that pyproject.toml accepts, for example ``>=2.10,<3``."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     (found,) = (d for d in project["dependencies"] if re.match(r"torch\b", d))
     return str(found).removeprefix("torch").strip()
@@ -130,7 +130,12 @@ def install_pinned(python: Path, choice: str, index: str | None) -> None:
     elif index:
         options = ["--extra-index-url", index]
     say("installing requirements.lock, torch among it: this takes a few minutes once")
-    pip(python, *options, "--requirement", str(LOCK))
+    if sys.version_info[:2] <= PINNED_TORCH_PYTHON:
+        pip(python, *options, "--requirement", str(LOCK))
+        return
+    say("the pinned torch has no build for this Python, so the newest takes its place")
+    with without_torch(LOCK) as requirements:
+        pip(python, *options, "--requirement", requirements, f"torch{torch_range()}")
 
 
 def install_around(python: Path, version: str) -> None:
@@ -183,7 +188,7 @@ def probe_cpu_index() -> str:
     try:
         with urllib.request.urlopen(request, timeout=PROBE_TIMEOUT_S):
             return CPU_INDEX
-    except (urllib.error.URLError, OSError, ValueError):
+    except urllib.error.URLError, OSError, ValueError:
         say("no index of CPU builds within reach: torch comes from pip's own index")
         return ""
 

@@ -1,7 +1,5 @@
 """Generates the references of commands, settings, codes and metrics, and `names.py`."""
 
-from __future__ import annotations
-
 import ast
 import inspect
 import itertools

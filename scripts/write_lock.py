@@ -7,8 +7,6 @@ needs an older ``datasets`` than they do, and has another (--torchtitan). So hav
 Megatron-Core (--engines), Ray (--ray), JAX (--jax), litgpt (--litgpt) and the site (--docs).
 """
 
-from __future__ import annotations
-
 import importlib.metadata
 import sys
 import tomllib
@@ -25,19 +23,17 @@ LAYERS = {
     name: ROOT / f"requirements/{name}.lock"
     for name in ("integrations", "torchtitan", "engines", "ray", "jax", "litgpt", "docs")
 }
-INTEGRATIONS = ("datasets", "dcp", "huggingface", "lightning", "tensorboard", "torchdata", "wandb")
+INTEGRATIONS = ("datasets", "huggingface", "lightning", "tensorboard", "torchdata", "wandb")
 ENGINES = ("deepspeed", "megatron")
 LAYERED_EXTRAS = (*INTEGRATIONS, "torchtitan", *ENGINES, "ray", "jax")
 ALWAYS = ("setuptools",)
-# Only some supported Pythons need these, so the one that writes the lock would not find them.
-CONDITIONAL = {"async-timeout": 'python_full_version < "3.11.3"'}
 # Generated code refuses an older protobuf: these stay on the release of the pinned grpcio-tools.
 LIKE_GRPCIO_TOOLS = ("grpcio-health-checking", "grpcio-reflection", "grpcio-status")
 # Whatever torch build the environment has, these belong to the build and not to the lock.
 # torchvision loads only with the build that it was made for, and litdata reads tokens without it.
 NOT_LISTED = ("nvidia-", "cuda-", "triton", "torchvision")
 HEADER = """\
-# What `make run` and `make test` install, complete and pinned; Python 3.11 and later, Linux.
+# What `make run` and `make test` install, complete and pinned; Python 3.14 and later, Linux.
 # torch is pinned without its build: TORCH=cpu|cuda|existing chooses (scripts/setup_environment.py).
 # Refreshed by `make lock`, which resolves pyproject.toml anew and writes this file; then run
 # `make lint test` and commit both. The pins of pyproject.toml stand (grpcio-tools among them).
@@ -60,7 +56,6 @@ def wanted() -> list[str]:
         *dev,
         *(tools.replace("grpcio-tools", name) for name in LIKE_GRPCIO_TOOLS),
         *ALWAYS,
-        *CONDITIONAL,
     ]
 
 
@@ -116,15 +111,9 @@ def closure(requirements: list[str]) -> dict[str, str]:
     return pinned
 
 
-def format_pin(name: str, version: str) -> str:
-    """Returns a package's line in a lock."""
-    marker = f"; {CONDITIONAL[name]}" if name in CONDITIONAL else ""
-    return f"{name}=={version}{marker}"
-
-
 def write(path: Path, header: str, requirements: list[str], below: Collection[str] = ()) -> None:
     """Writes the pins of this environment, without the lines of the lock ``below``."""
-    pins = (format_pin(name, version) for name, version in sorted(closure(requirements).items()))
+    pins = (f"{name}=={version}" for name, version in sorted(closure(requirements).items()))
     lines = [pin for pin in pins if pin not in below]
     path.write_text(header + "\n".join(lines) + "\n")
     print(f"{path.name}: {len(lines)} packages")

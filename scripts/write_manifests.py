@@ -4,8 +4,6 @@ Their sources are the settings' declarations and pyproject.toml, which Helm and 
 Tests check that the copies are current.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import re

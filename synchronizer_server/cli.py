@@ -3,8 +3,6 @@
 The commands import the server only when they run, so that ``--help`` answers at once.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import os
@@ -12,7 +10,7 @@ from collections.abc import Callable, Coroutine, Mapping
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import click
 
@@ -29,8 +27,6 @@ from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.telemetry.logs import configure_logging
 from decoupled_diloco.values.urls import path_or_url
 from synchronizer_server.settings import ServerSettings
-
-T = TypeVar("T")
 
 SECTIONS: dict[str, type[Any]] = {"run": RunSettings, "synchronizer": ServerSettings}
 
@@ -227,7 +223,7 @@ def restore(
     return EXIT_OK
 
 
-def _load(
+def _load[T](
     cls: type[T],
     section: str,
     flags: dict[str, object],

@@ -1,26 +1,23 @@
 """Runs tensor work and storage off the event loop, one job at a time, in order."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import threading
 import weakref
 from collections.abc import Callable
 from queue import SimpleQueue
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
-T = TypeVar("T")
 _Job = tuple[Callable[[], Any], asyncio.Future[Any]]
 
 
 class Runner(Protocol):
     """Runs jobs one at a time in the order in which they were submitted."""
 
-    def submit(self, job: Callable[[], T]) -> asyncio.Future[T]:
+    def submit[T](self, job: Callable[[], T]) -> asyncio.Future[T]:
         """Queues a job; the future belongs to the running loop."""
 
-    def submit_brief(self, job: Callable[[], T]) -> asyncio.Future[T]:
+    def submit_brief[T](self, job: Callable[[], T]) -> asyncio.Future[T]:
         """Like `submit`, for a job that never blocks and costs less than waking a thread.
 
         A runner that has no other job may run it at once, on the event loop.
@@ -50,7 +47,7 @@ class ThreadRunner:
         self._stop = weakref.finalize(self, self._jobs.put, None)
         self._thread.start()
 
-    def submit(self, job: Callable[[], T]) -> asyncio.Future[T]:
+    def submit[T](self, job: Callable[[], T]) -> asyncio.Future[T]:
         """Queues a job; the future belongs to the running loop. Raises RuntimeError if closed."""
         if not self._stop.alive:
             raise RuntimeError(f"the runner {self._thread.name!r} is closed")
@@ -59,7 +56,7 @@ class ThreadRunner:
         self._jobs.put((job, future))
         return future
 
-    def submit_brief(self, job: Callable[[], T]) -> asyncio.Future[T]:
+    def submit_brief[T](self, job: Callable[[], T]) -> asyncio.Future[T]:
         """See `Runner`."""
         if self._unfinished or not self._stop.alive:
             return self.submit(job)
@@ -78,7 +75,7 @@ def _work(jobs: SimpleQueue[_Job | None], unfinished: set[asyncio.Future[Any]]) 
         del job  # or its tensors would stay in memory until the next one
 
 
-def _run(job: Callable[[], T], future: asyncio.Future[T]) -> None:
+def _run[T](job: Callable[[], T], future: asyncio.Future[T]) -> None:
     if future.cancelled():
         return
     try:
@@ -88,12 +85,12 @@ def _run(job: Callable[[], T], future: asyncio.Future[T]) -> None:
         del future, job  # The traceback refers to this frame, and they would close a cycle.
 
 
-def _settle(future: asyncio.Future[Any], setter: Callable[[T], object], outcome: T) -> None:
+def _settle[T](future: asyncio.Future[Any], setter: Callable[[T], object], outcome: T) -> None:
     with contextlib.suppress(RuntimeError):  # the loop is closed
         future.get_loop().call_soon_threadsafe(lambda: future.cancelled() or setter(outcome))
 
 
-def run_at_once(job: Callable[[], T]) -> asyncio.Future[T]:
+def run_at_once[T](job: Callable[[], T]) -> asyncio.Future[T]:
     """Runs a job in the caller, and returns a future that has its result or its exception."""
     try:
         return completed(job())
@@ -107,7 +104,7 @@ def _failed(error: Exception) -> asyncio.Future[Any]:
     return future
 
 
-def completed(result: T) -> asyncio.Future[T]:
+def completed[T](result: T) -> asyncio.Future[T]:
     """Returns a future of the running loop that has its result already."""
     future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
     future.set_result(result)

@@ -3,8 +3,6 @@
 `Node` decides whether the process leads or follows.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc

@@ -1,7 +1,5 @@
 """Settings of one synchronizer process. Those shared with learners are in `RunSettings`."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from math import inf
 from pathlib import Path

@@ -1,14 +1,10 @@
 """Runs coroutines side by side."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Coroutine, Iterator
 from contextlib import contextmanager
 from functools import partial
-from typing import Any, TypeVar, cast
-
-T = TypeVar("T")
+from typing import Any, cast
 
 
 async def first_of(*works: Awaitable[object]) -> None:
@@ -49,8 +45,45 @@ def interrupted_by(signal: asyncio.Future[Any]) -> Iterator[None]:
             task.uncancel()
 
 
-async def shielded(work: Coroutine[Any, Any, T]) -> T:
-    """Like `asyncio.shield`, but the work gets a task of its own only if the caller is cancelled.
+def shield[T](work: Awaitable[T]) -> asyncio.Future[T]:
+    """Returns a future with the outcome of some work, which goes on if that future is cancelled.
+
+    `asyncio.shield` logs an error if the work then fails. Here that is ordinary: a learner hangs
+    up, and its push is refused afterwards.
+    """
+    inner = asyncio.ensure_future(work)
+    if inner.done():
+        return inner
+    outer: asyncio.Future[T] = inner.get_loop().create_future()
+
+    def pass_on(_: object) -> None:
+        if outer.done():
+            return
+        if inner.cancelled():
+            outer.cancel()
+        elif (error := inner.exception()) is not None:
+            outer.set_exception(error)
+        else:
+            outer.set_result(inner.result())
+
+    def let_go(_: object) -> None:
+        # A future that lasts for a term would otherwise collect a callback from every waiter.
+        inner.remove_done_callback(pass_on)
+        inner.remove_done_callback(_mark_as_seen)
+        inner.add_done_callback(_mark_as_seen)
+
+    inner.add_done_callback(pass_on)
+    outer.add_done_callback(let_go)
+    return outer
+
+
+def _mark_as_seen(future: asyncio.Future[Any]) -> None:
+    if not future.cancelled():
+        future.exception()
+
+
+async def shielded[T](work: Coroutine[Any, Any, T]) -> T:
+    """Like `shield`, but the work gets a task of its own only if the caller is cancelled.
 
     Until then it runs in the caller's task, so it must not use that task, as a timeout does.
     """
@@ -61,7 +94,7 @@ async def shielded(work: Coroutine[Any, Any, T]) -> T:
         except StopIteration as end:
             return cast("T", end.value)
         if awaited is None:  # The work only lets other tasks run.
-            return await asyncio.shield(work)
+            return await shield(work)
         # Awaiting that future itself would pass a cancellation on to it.
         awaited.add_done_callback(partial(_wake, is_ready := loop.create_future()))
         try:

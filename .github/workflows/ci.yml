@@ -30,7 +30,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - uses: mamba-org/setup-micromamba@v3 # for the pinned versions of Helm
         with:
           init-shell: none
@@ -46,7 +46,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - run: make docs
       - uses: actions/upload-artifact@v7
         with:
@@ -65,7 +65,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - run: make run ARGS="--name first --learners 2 --global-steps 48"
       - run: .venv/bin/diloco export runs/first --out model
       - name: Check that no process has logged a traceback
@@ -85,7 +85,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - run: pipx run build
       - name: Check that the installed wheel compiles its kernels for this processor
         run: |

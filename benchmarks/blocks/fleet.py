@@ -1,7 +1,5 @@
 """The real leases of a leader and its sites, without tensors or a network."""
 
-from __future__ import annotations
-
 import itertools
 from typing import Final
 

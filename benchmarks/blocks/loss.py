@@ -1,7 +1,5 @@
 """Trains a small model for one epoch of a corpus that is sorted by topic, in several orders."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Reads a corpus of Parquet files in order, and as a fleet does that shuffles it."""
 
-from __future__ import annotations
-
 import copy
 import itertools
 import time

@@ -1,7 +1,5 @@
 """Synchronizer and learner processes of one source tree on loopback, observed from outside."""
 
-from __future__ import annotations
-
 import json
 import os
 import sys

@@ -5,8 +5,6 @@ python -m benchmarks.cost.learner JOB ADDRESS...
 Orders are lines of standard input, and each gets one line of JSON in the file ``RANK.jsonl``.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import sys

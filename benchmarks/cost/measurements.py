@@ -1,7 +1,5 @@
 """The measurements of `make bench-cost`. Each starts and ends a fleet of its own."""
 
-from __future__ import annotations
-
 import statistics
 import time
 from contextlib import ExitStack

@@ -5,8 +5,6 @@ python -m benchmarks.cost.paced_learners ADDRESS NUM_LEARNERS STEP_S PHASE
 Each is a process of its own. They are forked, because importing torch takes seconds.
 """
 
-from __future__ import annotations
-
 import multiprocessing
 import multiprocessing.connection
 import os

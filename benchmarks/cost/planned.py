@@ -1,7 +1,5 @@
 """The figures of `diloco plan`, in the units in which the benchmarks measure them."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from pathlib import Path

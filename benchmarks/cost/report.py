@@ -1,7 +1,5 @@
 """Turns measurements into figures."""
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Sequence
 from dataclasses import dataclass, field

@@ -3,8 +3,6 @@
 A benchmark's inner steps take no time, so the usual leader would find its hub too small.
 """
 
-from __future__ import annotations
-
 from unittest import mock
 
 from synchronizer_server.capacity.flattening import FlatteningBudget

@@ -4,8 +4,6 @@ The scenarios of `diloco chaos` last for a time. A comparison of quality needs a
 its schedule of learning rates, and as many kills on a slow machine as on a fast one.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import signal

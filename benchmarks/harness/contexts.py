@@ -1,7 +1,5 @@
 """Finds the GPUs on which this process has a CUDA context, each of which takes about 500 MiB."""
 
-from __future__ import annotations
-
 import click
 import torch
 

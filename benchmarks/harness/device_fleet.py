@@ -1,7 +1,5 @@
 """Runs functions as learners or islands on a device, each rank in a process of its own."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import os
@@ -10,15 +8,13 @@ import tempfile
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from benchmarks.harness import device_rank, standin
 from benchmarks.harness.process import SYNCHRONIZER, Process, wait_while_running
 from benchmarks.harness.released import ROOT
 from benchmarks.harness.standin.observations import HAZARD_LOG, check_hazards
 from diloco_fleet.local.plan import free_ports
-
-T = TypeVar("T")
 
 
 class Hub(Process):
@@ -39,7 +35,7 @@ class Job:
         self.ranks = ranks
         self._hazard_log = hazard_log
 
-    def wait_until(self, condition: Callable[[], T | None], what: str = "a condition") -> T:
+    def wait_until[T](self, condition: Callable[[], T | None], what: str = "a condition") -> T:
         """Polls a condition and returns its value. Raises WaitError if a rank fails first."""
         return wait_while_running(self.ranks, condition, what)
 

@@ -1,7 +1,5 @@
 """One process of a `DeviceFleet`: sets up its device and group, and calls one function."""
 
-from __future__ import annotations
-
 import faulthandler
 import importlib
 import json

@@ -1,7 +1,5 @@
 """Reads the journal of a process that may still be writing it."""
 
-from __future__ import annotations
-
 import functools
 import json
 from contextlib import suppress

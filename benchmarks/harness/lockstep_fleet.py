@@ -3,8 +3,6 @@
 A fleet can be forked, so experiments share the training that precedes their faults.
 """
 
-from __future__ import annotations
-
 import copy
 from collections import deque
 from dataclasses import dataclass, field

@@ -1,16 +1,12 @@
 """Waits for a condition that sends no event. Tests and benchmarks share these two functions."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import time
 from collections.abc import Callable
-from typing import Final, TypeVar
+from typing import Final
 
 import click
-
-T = TypeVar("T")
 
 PATIENCE_S: Final = 150.0
 """How long a real process may take on a busy machine. No test asserts that it took less."""
@@ -21,7 +17,7 @@ class WaitError(click.ClickException):
     """A condition did not come true. A benchmark prints the message without a traceback."""
 
 
-def wait_for(
+def wait_for[T](
     condition: Callable[[], T | None],
     what: str = "a condition",
     *,

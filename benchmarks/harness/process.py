@@ -3,8 +3,6 @@
 This imports nothing of the product, so it works the same beside the source of any release.
 """
 
-from __future__ import annotations
-
 import ctypes
 import json
 import multiprocessing
@@ -17,14 +15,12 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, ExitStack, contextmanager, suppress
 from multiprocessing.connection import Connection
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import click
 
 from benchmarks.harness.polling import WaitError, wait_for
 from benchmarks.harness.released import ROOT
-
-T = TypeVar("T")
 
 DILOCO: Final = (sys.executable, "-m", "diloco_fleet.cli")
 SYNCHRONIZER: Final = (sys.executable, "-m", "synchronizer_server.cli")
@@ -127,7 +123,7 @@ class Process:
         state = f"exit code {self.poll()}" if self.has_ended() else "running"
         return f"{self.log.name} ({state}): {self.output()[-4000:]}"
 
-    def wait_until(self, condition: Callable[[], T | None], what: str = "a condition") -> T:
+    def wait_until[T](self, condition: Callable[[], T | None], what: str = "a condition") -> T:
         """Polls a condition and returns its value. See `wait_while_running`."""
         return wait_while_running([self], condition, what)
 
@@ -212,7 +208,7 @@ def check_running(processes: Collection[Process]) -> None:
             raise click.ClickException(f"a process has ended\n{process.describe()}")
 
 
-def wait_while_running(
+def wait_while_running[T](
     processes: Collection[Process], condition: Callable[[], T | None], what: str = "a condition"
 ) -> T:
     """Polls a condition and returns its value.

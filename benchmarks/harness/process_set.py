@@ -1,18 +1,14 @@
 """The base of the fleets that benchmarks and tests start process by process."""
 
-from __future__ import annotations
-
 import tempfile
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from benchmarks.harness.process import Process, check_running, wait_while_running
 from benchmarks.harness.released import ROOT
-
-T = TypeVar("T")
 
 _IDLE_WINDOW_S: Final = 0.3
 _IDLE_CORES: Final = 0.05
@@ -64,7 +60,7 @@ class ProcessSet:
         """Raises ClickException if a process has ended."""
         check_running(self.processes.values())
 
-    def wait_until(self, condition: Callable[[], T | None], what: str = "a condition") -> T:
+    def wait_until[T](self, condition: Callable[[], T | None], what: str = "a condition") -> T:
         """Polls a condition and returns its value. See `wait_while_running`."""
         return wait_while_running(self.processes.values(), condition, what)
 

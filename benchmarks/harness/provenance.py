@@ -1,7 +1,5 @@
 """Names the commit and the hardware of a result. As a program, it prints that sentence."""
 
-from __future__ import annotations
-
 import os
 import platform
 import re
@@ -18,7 +16,7 @@ def provenance() -> str:
         source = f"commit {_git('rev-parse', '--short', 'HEAD')}"
         if _git("status", "--porcelain", "--", "*.py", "*.[ch]"):
             source += " with uncommitted changes"
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         source = "an unknown commit"
     named = re.search(r"model name\s*: (.+)", Path("/proc/cpuinfo").read_text())
     memory_bytes = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")

@@ -1,7 +1,5 @@
 """The source of a released commit, for benchmarks and tests that compare it with today's."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A real S3 server on loopback, and an environment in which clients know no other."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

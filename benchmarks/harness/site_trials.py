@@ -1,7 +1,5 @@
 """Measures how the leader judges one site that differs from its peers, and what that site costs."""
 
-from __future__ import annotations
-
 import copy
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """The ways in which one site of a `LockstepFleet` differs from its peers, healthy or sick."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 from dataclasses import dataclass, field

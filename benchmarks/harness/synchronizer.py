@@ -1,7 +1,5 @@
 """A synchronizer process on loopback, and its metrics."""
 
-from __future__ import annotations
-
 import os
 import urllib.request
 from contextlib import AsyncExitStack, ExitStack

@@ -4,8 +4,6 @@ Every way into the recording is timed by its thread's clock, system calls includ
 itself takes is measured at every call, around a function that does nothing.
 """
 
-from __future__ import annotations
-
 import atexit
 import json
 import time

@@ -1,7 +1,5 @@
 """The processes in which the learners of the load proof run."""
 
-from __future__ import annotations
-
 import logging
 import multiprocessing
 import signal

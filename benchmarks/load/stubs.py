@@ -4,15 +4,13 @@ What they train is a model of a few hundred numbers; everything else (joining, r
 updates, two connections per learner) is what any learner does.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import random
 from collections import Counter, deque
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass, field
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 import torch
 from torch import nn
@@ -23,8 +21,6 @@ from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from learner_client import Learner
 from learner_client.transport.grpc import GrpcTransport
 from learner_client.transport.tasks import cancel
-
-T = TypeVar("T")
 
 WIDTH = 8
 NUM_LAYERS = 24
@@ -218,7 +214,7 @@ class CountedTransport:
 
     def report(
         self, requests: AsyncIterator[pb.ReportRequest]
-    ) -> AsyncGenerator[pb.ReportResponse, None]:
+    ) -> AsyncGenerator[pb.ReportResponse]:
         return self._stream("Report", self._calls.report(requests))
 
     async def push(self, requests: AsyncIterator[pb.PushRequest]) -> pb.PushResponse:
@@ -226,10 +222,10 @@ class CountedTransport:
         self._life.answered(response)
         return response
 
-    def watch(self, request: pb.WatchRequest) -> AsyncGenerator[pb.WatchResponse, None]:
+    def watch(self, request: pb.WatchRequest) -> AsyncGenerator[pb.WatchResponse]:
         return self._stream("Watch", self._calls.watch(request))
 
-    def fetch_range(self, request: pb.FetchRangeRequest) -> AsyncGenerator[pb.WatchResponse, None]:
+    def fetch_range(self, request: pb.FetchRangeRequest) -> AsyncGenerator[pb.WatchResponse]:
         return self._stream("FetchRange", self._calls.fetch_range(request))
 
     async def offer_stripes(self, request: pb.OfferStripesRequest) -> pb.OfferStripesResponse:
@@ -248,7 +244,7 @@ class CountedTransport:
 
     def recover(
         self, requests: AsyncIterator[pb.RecoverRequest]
-    ) -> AsyncGenerator[pb.RecoverResponse, None]:
+    ) -> AsyncGenerator[pb.RecoverResponse]:
         return self._stream("Recover", self._calls.recover(requests))
 
     async def leave(self, request: pb.LeaveRequest) -> pb.LeaveResponse:
@@ -257,7 +253,7 @@ class CountedTransport:
     async def aclose(self) -> None:
         await self._calls.aclose()
 
-    async def _counted(
+    async def _counted[T](
         self, rpc: str, call: Callable[[object], Awaitable[T]], request: object
     ) -> T:
         self._look()
@@ -267,7 +263,7 @@ class CountedTransport:
             self._life.failed(rpc, error)
             raise
 
-    async def _stream(self, rpc: str, answers: AsyncGenerator[T, None]) -> AsyncGenerator[T, None]:
+    async def _stream[T](self, rpc: str, answers: AsyncGenerator[T]) -> AsyncGenerator[T]:
         self._look()
         try:
             async for answer in answers:

@@ -1,7 +1,5 @@
 """Table 13: the link that a model of 5B parameters needs."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import replace

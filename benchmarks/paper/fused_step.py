@@ -5,8 +5,6 @@ are the shipped trainer's own, and a test holds the steps against it. With the p
 products of the linear layers and of Muon have bf16 factors, and all other arithmetic stays fp32.
 """
 
-from __future__ import annotations
-
 import copy
 import ctypes
 import functools

@@ -1,7 +1,5 @@
 """Table 1: goodput and uptime by chips and learners; 30 days without downtime."""
 
-from __future__ import annotations
-
 import math
 from statistics import fmean
 

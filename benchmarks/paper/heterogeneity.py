@@ -1,7 +1,5 @@
 """Table 5, its timing: eight learners of different speeds, by quorum and grace window."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import asdict, replace
 from statistics import fmean

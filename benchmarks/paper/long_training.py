@@ -1,7 +1,5 @@
 """Trains a trial that is too long to lose: with checkpoints, a loss curve, and no repeated data."""
 
-from __future__ import annotations
-
 import math
 import time
 from dataclasses import asdict, dataclass, field

@@ -1,7 +1,5 @@
 """Training jobs that can be saved between any two actions, and continued bit for bit."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable, Mapping
 from typing import Any

@@ -1,7 +1,5 @@
 """Table 4, its times: four learners, and more of them for half of the work."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 from statistics import fmean

@@ -5,8 +5,6 @@ linear head. At this size the time of a step in torch is nearly all dispatch, so
 are written out in numpy; a test holds both against torch.
 """
 
-from __future__ import annotations
-
 import functools
 import math
 from collections.abc import Mapping

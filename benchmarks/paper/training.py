@@ -1,7 +1,5 @@
 """One training run of an experiment: simulate a fleet, replay its tape, measure the model."""
 
-from __future__ import annotations
-
 import math
 import shutil
 import tempfile

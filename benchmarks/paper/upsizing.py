@@ -1,7 +1,5 @@
 """Figure 12: what it costs to add a learner, by the time that a copy of the model takes."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 from statistics import fmean

@@ -1,7 +1,5 @@
 """Changes of the algorithm that experiments try, and that no setting offers."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace

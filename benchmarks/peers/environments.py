@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import shutil
 import subprocess
-import sys
 from pathlib import Path
 from typing import Final
 
@@ -13,6 +12,7 @@ import click
 from scripts.setup_environment import probe_cpu_index
 
 PEERS: Final = ("torchft", "hivemind")
+_PYTHON: Final = "python3.13"
 _HERE: Final = Path(__file__).parent
 
 environments_option = click.option(
@@ -44,6 +44,8 @@ def is_installed(environments: Path, peer: str) -> bool:
 @environments_option
 def main(environments: Path) -> None:
     """Installs what is missing."""
+    if (python := shutil.which(_PYTHON)) is None:
+        raise click.ClickException(f"torchft has no build for a later Python; install {_PYTHON}")
     for peer in PEERS:
         folder = environments / peer
         if not is_installed(environments, peer):
@@ -52,10 +54,10 @@ def main(environments: Path) -> None:
             if index := probe_cpu_index():
                 pip += ["--extra-index-url", index]
             try:
-                subprocess.run([sys.executable, "-m", "venv", folder], check=True)
+                subprocess.run([python, "-m", "venv", folder], check=True)
                 subprocess.run([*pip, "--requirement", lock_of(peer)], check=True)
             except subprocess.CalledProcessError as error:
-                advice = "see above; its pins were made with Python 3.11 on x86-64"
+                advice = "see above; its pins were made on x86-64"
                 raise click.ClickException(f"{peer} is not in {folder}: {advice}") from error
             shutil.copy(lock_of(peer), folder)
         print(f"{version_of(peer)}: {folder}")

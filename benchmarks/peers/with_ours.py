@@ -92,7 +92,7 @@ class _CountingTransport(GrpcTransport):
 
     async def report(
         self, requests: AsyncIterator[ReportRequest]
-    ) -> AsyncGenerator[ReportResponse, None]:
+    ) -> AsyncGenerator[ReportResponse]:
         async with aclosing(super().report(requests)) as responses:
             async for response in responses:
                 yield response

@@ -5,8 +5,6 @@ The fleet that overwrites also merges and weighs as release 0.8.0 did.
 benchmarks/README.md describes the method. It needs a C compiler.
 """
 
-from __future__ import annotations
-
 import copy
 import multiprocessing
 import sys

@@ -3,8 +3,6 @@
 It also takes a snapshot, and restores that into three shards with empty stores.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import shutil

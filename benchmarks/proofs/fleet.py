@@ -8,8 +8,6 @@ fleet.json beside this file. Exit code 1 if anything is not as promised.
     make proof-fleet
 """
 
-from __future__ import annotations
-
 import json
 import os
 import platform

@@ -5,8 +5,6 @@ table shows how sick and healthy sites are judged.
 benchmarks/README.md describes the method. It needs a C compiler.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import math

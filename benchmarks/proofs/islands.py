@@ -4,8 +4,6 @@ Each in turn loses rank 1, then rank 0, then all its processes; it comes back wi
 killed again and comes back with two. Then the run goes to its end. A false claim exits with 1.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -17,8 +17,6 @@ reported separately and also fail the run.
     make load                            # a minute of it, which writes nothing
 """
 
-from __future__ import annotations
-
 import json
 import os
 import platform

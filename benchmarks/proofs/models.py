@@ -6,8 +6,6 @@ its tape, goes back to a snapshot and ends again. Exit code 1 if anything is not
     make proof-models
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -9,8 +9,6 @@ measures what recording costs. Exit code 1 if anything is not as promised.
     make proof-replay
 """
 
-from __future__ import annotations
-
 import json
 import os
 import random

@@ -1,7 +1,5 @@
 """How fast the simulator is, and that skipping rounds changes nothing: `make proof-scale`."""
 
-from __future__ import annotations
-
 import platform
 import resource
 from dataclasses import replace

@@ -5,8 +5,6 @@ evaluator, under the default recipe. It trains on a leased mixture. `diloco run`
 and `diloco chaos run` starts the disturbed fleet, because it can cut only its own fleet's links.
 """
 
-from __future__ import annotations
-
 import json
 import shlex
 import signal

@@ -5,8 +5,6 @@ the default timeouts. Their script takes seconds per step, and now and then eval
 timeouts. No fault is injected.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal

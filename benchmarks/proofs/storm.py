@@ -14,8 +14,6 @@ Exit code 1 if anything is not as promised.
     make storm                           # a minute of it, which writes nothing
 """
 
-from __future__ import annotations
-
 import json
 import os
 import platform

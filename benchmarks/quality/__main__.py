@@ -5,8 +5,6 @@ first. The form `paper` also keeps a checkpoint of each unfinished run, in artif
 form `sites` keeps only its tables. benchmarks/README.md describes the method.
 """
 
-from __future__ import annotations
-
 import math
 import multiprocessing
 import platform
@@ -85,7 +83,7 @@ def _made_with() -> str:
     git = ["git", "-C", str(ROOT), "describe", "--always", "--dirty"]
     try:
         commit = subprocess.run(git, capture_output=True, text=True, check=True).stdout.strip()
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         commit = "unknown"
     return f"Python {platform.python_version()}, torch {torch.__version__}, commit {commit}"
 

@@ -4,12 +4,10 @@ Nothing is trained or remembered here. Learning rates follow from the finished r
 why the suite can stop and resume after any run.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol
 
 from benchmarks.harness.output import SEEDS
 from benchmarks.paper.training import Trained
@@ -48,10 +46,7 @@ _TRIED: Final = {
 }
 
 
-C = TypeVar("C")
-
-
-class Suite(Protocol[C]):
+class Suite[C](Protocol):
     """Cells that are measured from finished runs."""
 
     def cells(self) -> Sequence[C]:
@@ -242,7 +237,7 @@ def measure(cell: Cell, form: Form, results: Results) -> Measured:
     return Measured(run, found[: len(runs)], found[len(runs) :])
 
 
-def survey(form: Suite[C], results: Results) -> tuple[dict[C, Measured], list[Run]]:
+def survey[C](form: Suite[C], results: Results) -> tuple[dict[C, Measured], list[Run]]:
     """The cells that are complete, and the runs that can be trained now, most important first."""
     complete = {}
     wanted = []
@@ -254,7 +249,7 @@ def survey(form: Suite[C], results: Results) -> tuple[dict[C, Measured], list[Ru
     return complete, list(dict.fromkeys(wanted))
 
 
-def runs_left(form: Suite[C], results: Results) -> list[Run]:
+def runs_left[C](form: Suite[C], results: Results) -> list[Run]:
     """All that is still to be trained, if no search finds anything better than it has."""
     assumed = dict(results)
     while wanted := survey(form, assumed)[1]:

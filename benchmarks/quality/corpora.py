@@ -1,7 +1,5 @@
 """The data of each model of `make quality`, from files that its environment already has."""
 
-from __future__ import annotations
-
 import sysconfig
 from collections.abc import Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Workloads whose outer gradients have few directions, so that flattening can harm them."""
 
-from __future__ import annotations
-
 import copy
 import re
 from pathlib import Path

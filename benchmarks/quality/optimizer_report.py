@@ -1,7 +1,5 @@
 """The tables of the forms that compare optimizers."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from statistics import fmean

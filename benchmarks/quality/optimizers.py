@@ -1,7 +1,5 @@
 """The form of `make quality` that compares optimizers, on seeds that no search has used."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final

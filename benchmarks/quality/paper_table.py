@@ -5,8 +5,6 @@ training with the same inner optimizer and the same total batch. The small model
 as the large one, and so as many merges. It serves for all searches but the control's rate.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from statistics import fmean

@@ -1,7 +1,5 @@
 """One run of `make quality`: what decides it, what it costs, how it is trained and kept."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import math

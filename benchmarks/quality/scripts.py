@@ -1,7 +1,5 @@
 """Ordinary training scripts besides the shipped trainer, as workloads of a replay."""
 
-from __future__ import annotations
-
 import copy
 import functools
 from collections.abc import Callable, Iterable

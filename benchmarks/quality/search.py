@@ -1,7 +1,5 @@
 """Tunes settings one at a time on seed 0, from the finished runs alone."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import replace

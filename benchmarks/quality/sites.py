@@ -1,7 +1,5 @@
 """The form of `make quality` with two unequal sites. All of its runs take the same time."""
 
-from __future__ import annotations
-
 import math
 import tempfile
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """The forms of `make quality` that study the recipes, their traffic and their flattening."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import cache
 from typing import Final

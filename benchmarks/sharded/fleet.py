@@ -1,7 +1,5 @@
 """A synchronizer with any number of shards, and its clients, as processes."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 from contextlib import ExitStack

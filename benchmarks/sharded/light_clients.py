@@ -7,8 +7,6 @@ to take, each after the pull of the one before, and the global step to wait for.
 line of JSON in the file ANSWERS.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

@@ -1,7 +1,5 @@
 """Limits the memory of child processes, and checks that this machine has room for them."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

@@ -1,7 +1,5 @@
 """The tensors of a Llama model of any size."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from decoupled_diloco.layout import Role, TensorSpec

@@ -1,7 +1,5 @@
 """The measurements of `make bench-sharding`."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections import defaultdict

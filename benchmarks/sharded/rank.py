@@ -7,8 +7,6 @@ three waits for a line of standard input, which for the last is the export's dir
 one line of JSON to the file ANSWERS.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Draws the chaos scenario of the soak."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Collection
 from typing import Final

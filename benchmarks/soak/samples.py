@@ -1,7 +1,5 @@
 """Holds the samples that the scripts say they have trained against the leader's last record."""
 
-from __future__ import annotations
-
 import functools
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence

@@ -4,8 +4,6 @@ Both learners evaluate at the same step, so that no round can close meanwhile. l
 evaluates alone. The waits sleep, because they stand for work on a GPU.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from typing import Final

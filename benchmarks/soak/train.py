@@ -5,8 +5,6 @@ learner-2, which is a site by itself, trains at half the speed. The argument is 
 each process logs its samples. With the argument `evaluate`, it is the run's evaluator.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import sysconfig

@@ -1,19 +1,15 @@
 """Measures what a fleet of `diloco run` holds, and judges whether that still grows."""
 
-from __future__ import annotations
-
 import os
 import statistics
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 from benchmarks.cost.counters import allocated_memory
 from decoupled_diloco.processes import descendants
 from diloco_fleet.run_files import RunFiles, read_fleet
-
-T = TypeVar("T")
 
 Usage = Mapping[tuple[str, str], float]
 """An amount, by the resource and its holder."""
@@ -60,7 +56,7 @@ def _megabytes(root: Path) -> float:
     return _total(os.path.getsize, paths) / 1e6
 
 
-def _total(amount: Callable[[T], int], items: Iterable[T]) -> float:
+def _total[T](amount: Callable[[T], int], items: Iterable[T]) -> float:
     total = 0
     for item in items:
         # Files and processes vanish at any time, and a zombie's status lacks its memory.

@@ -1,7 +1,5 @@
 """The speed, bytes and loss of a shuffle by blocks, on Parquet files and on S3."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import shutil

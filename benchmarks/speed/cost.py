@@ -1,7 +1,5 @@
 """CPU, traffic, memory, first join, failover and scaling of real synchronizer processes."""
 
-from __future__ import annotations
-
 import signal
 import sys
 import time

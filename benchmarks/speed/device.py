@@ -1,7 +1,5 @@
 """What the library costs a loop on the stand-in device: time, H, waits, launches and memory."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from typing import Final

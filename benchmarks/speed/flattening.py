@@ -1,7 +1,5 @@
 """`isoloco-wide` on the matrices of an 8B model at their real size, beside PyTorch's product."""
 
-from __future__ import annotations
-
 import time
 from functools import partial
 from typing import Final

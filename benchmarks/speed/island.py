@@ -1,7 +1,5 @@
 """Memory and CPU of the busiest rank of an FSDP2 or ZeRO 3 island, with one rank and with four."""
 
-from __future__ import annotations
-
 import statistics
 import sys
 import tempfile

@@ -1,7 +1,5 @@
 """The time of a step with leased data at a distant site, beside that with fixed shards."""
 
-from __future__ import annotations
-
 import itertools
 import statistics
 import tempfile

@@ -1,7 +1,5 @@
 """A round with each outer optimizer and tile: nanoseconds per parameter, on one thread."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

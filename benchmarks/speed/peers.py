@@ -1,7 +1,5 @@
 """One full outer synchronisation beside torchft and hivemind: seconds, standstill, bytes."""
 
-from __future__ import annotations
-
 import re
 import statistics
 import sys

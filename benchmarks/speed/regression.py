@@ -1,7 +1,5 @@
 """The time of a full sync, of the hub and of `learner.step`, today and in the previous release."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, ExitStack

@@ -1,7 +1,5 @@
 """The leader's CPU time per round of a small model, today and at the latest release."""
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Shards under the default recipe: their costs beside the plan's, and a sync over slow links."""
 
-from __future__ import annotations
-
 import signal
 import sys
 import tempfile

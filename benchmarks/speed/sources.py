@@ -1,7 +1,5 @@
 """The CPU time that leased data adds to a round, with one data set and with up to 1,000 sources."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import statistics

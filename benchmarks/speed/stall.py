@@ -1,7 +1,5 @@
 """The share of a loop that `step` takes: on a fast, slow or dead link, and in an island."""
 
-from __future__ import annotations
-
 import math
 import statistics
 import tempfile

@@ -1,7 +1,5 @@
 """The fixed CPU time of ``learner.step`` on a tiny model with leases, compared with 0.8.0."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import statistics

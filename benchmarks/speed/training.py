@@ -4,8 +4,6 @@ It tunes every system with AdamW and with Muon, and then measures the situations
 first. It continues from the runs in results/training.jsonl. Delete that file to begin anew.
 """
 
-from __future__ import annotations
-
 import functools
 import itertools
 import math

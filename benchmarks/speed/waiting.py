@@ -1,7 +1,5 @@
 """Everything that a user waits for, at a small and a large size, each beside its limit."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Collection, Iterator
 from typing import Final, NamedTuple

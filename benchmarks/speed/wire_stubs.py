@@ -4,8 +4,6 @@ Those of `benchmarks.load.stubs` run the whole library, which a machine cannot d
 or for 100M parameters, beside the synchronizer that is measured.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import math
@@ -14,7 +12,7 @@ from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
 from contextlib import aclosing, asynccontextmanager
 from functools import cache, partial
-from typing import Final, TypeVar
+from typing import Final
 
 import numpy as np
 
@@ -35,7 +33,6 @@ from learner_client.sync.uplink import Upload
 from learner_client.transport.grpc import GrpcTransport
 from learner_client.transport.tasks import cancel
 
-T = TypeVar("T")
 Encoded = tuple[types_pb2.Encoding, Payload | Ranges]
 
 LIMIT_S: Final = 120.0
@@ -48,7 +45,7 @@ _GOLDEN: Final = 0.618034
 until = functools.partial(polling.until, timeout_s=LIMIT_S, poll_s=0.02)
 
 
-async def _insisting(call: Callable[[], Awaitable[T]]) -> T:
+async def _insisting[T](call: Callable[[], Awaitable[T]]) -> T:
     """Calls again while the server starts, or is too busy to take the call."""
     limit = time.monotonic() + LIMIT_S
     while True:

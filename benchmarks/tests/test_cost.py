@@ -1,7 +1,5 @@
 """`make bench-cost` reads the kernel's counters correctly and holds each row to its bound."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

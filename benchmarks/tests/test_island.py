@@ -1,7 +1,5 @@
 """The verdicts of `make bench-island`, and its fleet at a small size."""
 
-from __future__ import annotations
-
 import json
 import statistics
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The comparisons with peers count rightly, believe nobody, and are optional."""
 
-from __future__ import annotations
-
 import shutil
 import socket
 from concurrent.futures import ThreadPoolExecutor

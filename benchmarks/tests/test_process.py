@@ -1,7 +1,5 @@
 """The harness with which benchmarks and tests start and await processes."""
 
-from __future__ import annotations
-
 import signal
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack

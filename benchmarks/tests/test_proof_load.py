@@ -1,7 +1,5 @@
 """The proof of the load: what it reads off a synchronizer, and learners that come and go."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

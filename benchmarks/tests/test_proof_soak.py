@@ -1,7 +1,5 @@
 """The faults that `make proof-soak` draws, and its verdicts on growth and on samples."""
 
-from __future__ import annotations
-
 import mmap
 import os
 from pathlib import Path

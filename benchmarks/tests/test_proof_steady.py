@@ -1,7 +1,5 @@
 """The verdict of `make proof-steady`, and the evaluations of its script."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """What the proof of the storm reads off its runs."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

@@ -1,7 +1,5 @@
 """Experiments write their result files, and the documents link to every committed table."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """The benchmark of the leader's CPU time per round."""
 
-from __future__ import annotations
-
 from benchmarks.harness.released import LATEST
 from benchmarks.speed.rounds import Usage, compare
 

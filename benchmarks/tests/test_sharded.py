@@ -1,7 +1,5 @@
 """The model, limits and verdicts of `make proof-billion` and `make bench-sharding`."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """The stubs behind the light clients of `make bench-sharding`."""
 
-from __future__ import annotations
-
 import pytest
 
 from benchmarks.speed.wire_stubs import Crowd, equal_tensors

@@ -1,7 +1,5 @@
 """The benchmark of the time to a loss treats all systems alike, and hides no lost run."""
 
-from __future__ import annotations
-
 import json
 import math
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The benchmark of waits has inputs of the stated sizes, and publishes only a whole run."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Runs without faults in one process, whose time is computed from their steps."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from typing import Final

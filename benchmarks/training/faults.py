@@ -1,7 +1,5 @@
 """When learners are killed. That depends on the situation and the seed, and on no system."""
 
-from __future__ import annotations
-
 import itertools
 import random
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The processes that coordinate the learners: our synchronizers, or torchft's lighthouse."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack

@@ -5,8 +5,6 @@ is torchft's environment, which supplies only the packages that ours lacks, so a
 the same torch.
 """
 
-from __future__ import annotations
-
 import gc
 import importlib
 import json

@@ -1,7 +1,5 @@
 """The paced training loop that all systems share."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from dataclasses import dataclass

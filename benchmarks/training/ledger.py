@@ -1,7 +1,5 @@
 """The finished runs, one JSON line each, from which a later call continues."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Collection, Mapping
 from dataclasses import asdict

@@ -1,7 +1,5 @@
 """The model as the fused step trains it and as torch sees it, and its held-out loss."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import torch

@@ -1,7 +1,5 @@
 """The fragments and the outer optimizers that torchft is given."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import torch

@@ -1,7 +1,5 @@
 """The systems, the situations and the scale. All times are in steps of a learner at full speed."""
 
-from __future__ import annotations
-
 import functools
 from dataclasses import dataclass
 from pathlib import Path

@@ -3,8 +3,6 @@
 The rate decays over the budget, so no point in the middle of a run can stand for a shorter run.
 """
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections.abc import Callable, Collection, Mapping

@@ -1,7 +1,5 @@
 """The tables and the plot of the finished runs."""
 
-from __future__ import annotations
-
 import itertools
 import math
 import re

@@ -1,7 +1,5 @@
 """Two sites and their link, on which one paced row after another runs."""
 
-from __future__ import annotations
-
 import json
 import os
 import statistics

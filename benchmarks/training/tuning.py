@@ -3,8 +3,6 @@
 Except as `TUNED`, this project has no search. It keeps the data-parallel job's inner settings.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """A `Learner` of this project."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

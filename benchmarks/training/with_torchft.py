@@ -3,8 +3,6 @@
 In both, the survivors of a fault keep their processes, and a newcomer heals from one of them.
 """
 
-from __future__ import annotations
-
 import socket
 from datetime import timedelta
 

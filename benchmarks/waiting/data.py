@@ -1,7 +1,5 @@
 """Preparing a corpus, and reading leased Parquet files."""
 
-from __future__ import annotations
-
 import json
 import tempfile
 import time

@@ -1,7 +1,5 @@
 """A round and ``diloco status``, after many learner ids have come and gone."""
 
-from __future__ import annotations
-
 import statistics
 import tempfile
 from collections.abc import Iterator

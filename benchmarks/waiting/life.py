@@ -1,7 +1,5 @@
 """The waits in the life of one ``diloco run`` with two learners, under the default settings."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import os

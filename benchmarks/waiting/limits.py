@@ -1,7 +1,5 @@
 """A wait, and the times below which the machine or a bare library cannot do the same work."""
 
-from __future__ import annotations
-
 import os
 import socket
 import sys

@@ -6,8 +6,6 @@ It answers once, in ``FOLDER/LEARNER_ID.jsonl``: ``train`` when it may take its 
 at the same line without this project, and ``join`` with the times of a join and of a checkpoint.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import os

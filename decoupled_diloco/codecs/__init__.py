@@ -1,7 +1,5 @@
 """Codecs, which convert a fragment's vector to bytes on the wire and back."""
 
-from __future__ import annotations
-
 from decoupled_diloco.codecs.base import (
     AUTO,
     AUTO_CODECS,

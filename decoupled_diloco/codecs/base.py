@@ -1,7 +1,5 @@
 """The codecs and their names."""
 
-from __future__ import annotations
-
 import difflib
 import re
 from dataclasses import dataclass

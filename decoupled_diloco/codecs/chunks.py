@@ -1,11 +1,9 @@
 """Splits payloads into chunks for sending, and reassembles them in wire format."""
 
-from __future__ import annotations
-
 import bisect
 import hashlib
 from collections.abc import Iterator
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol
 
 import numpy as np
 import xxhash
@@ -64,10 +62,7 @@ class _HasChunk(Protocol):
     def chunk(self) -> types_pb2.Chunk: ...
 
 
-_Message = TypeVar("_Message", bound=_HasChunk)
-
-
-def chunk_message(kind: type[_Message], offset: int, data: Payload) -> _Message:
+def chunk_message[Message: _HasChunk](kind: type[Message], offset: int, data: Payload) -> Message:
     """A message of one chunk, filled in place: a constructor would copy a ``Chunk`` again."""
     message = kind()
     message.chunk.offset_bytes = offset
@@ -75,7 +70,7 @@ def chunk_message(kind: type[_Message], offset: int, data: Payload) -> _Message:
     return message
 
 
-def chunk_messages(kind: type[_Message], payload: Payload) -> Iterator[_Message]:
+def chunk_messages[Message: _HasChunk](kind: type[Message], payload: Payload) -> Iterator[Message]:
     """The messages that carry a whole payload, in order."""
     for number, data in enumerate(iter_chunks(payload)):
         yield chunk_message(kind, number * CHUNK_BYTES, data)

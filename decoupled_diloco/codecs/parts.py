@@ -4,8 +4,6 @@ Codecs work block by block, and a slab holds whole blocks. Joining the parts tha
 separately therefore gives the same scales and codes as encoding the whole vector.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

@@ -9,8 +9,6 @@ and exponents of a floating-point one. That part is stored as it is, or as one z
 A frame must state the size that the part has, so no payload expands beyond its vector.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import numpy as np

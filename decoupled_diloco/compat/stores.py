@@ -1,7 +1,5 @@
 """Turns the parts of stores and snapshots that earlier releases wrote into today's form."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any

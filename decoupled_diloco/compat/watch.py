@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import grpc
 import grpc.aio
@@ -21,11 +21,10 @@ from decoupled_diloco.v1 import synchronizer_pb2 as pb
 if TYPE_CHECKING:
     from decoupled_diloco.v1.synchronizer_pb2_grpc import SynchronizerServiceAsyncStub
 
-M = TypeVar("M", bound=Message)
-Responses = AsyncGenerator[pb.WatchResponse, None]
+Responses = AsyncGenerator[pb.WatchResponse]
 
 
-async def ask(
+async def ask[M: Message](
     stub: SynchronizerServiceAsyncStub,
     request: Message,
     kind: type[M],
@@ -88,7 +87,7 @@ def _as_watch(request: Message) -> pb.WatchRequest:
     return watch
 
 
-def _read_as(kind: type[M], message: Message) -> M:
+def _read_as[M: Message](kind: type[M], message: Message) -> M:
     converted = kind.FromString(message.SerializeToString())
     converted.DiscardUnknownFields()
     return converted

@@ -5,10 +5,8 @@ Releases 0.2.0 to 0.8.0 all speak protocol 2, so the version alone does not tell
 for its release. Release 0.8.0 also reads capability flags, which `with_flags` sets.
 """
 
-from __future__ import annotations
-
 import re
-from typing import Final, TypeVar, cast
+from typing import Final, cast
 
 import grpc
 import grpc.aio
@@ -20,8 +18,6 @@ from decoupled_diloco.v1 import buffers_pb2, probe_pb2, replication_pb2, shard_p
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1.admin_pb2 import GetRunRequest, GetStatusResponse
 from decoupled_diloco.v1.probe_pb2_grpc import ProbeServiceStub
-
-M = TypeVar("M", bound=Message)
 
 TOO_OLD_REMEDY: Final = (
     "upgrade the whole run to 0.8.0 first, or stop it and upgrade all its processes at once"
@@ -65,7 +61,7 @@ _FLAGS: Final[dict[type[Message], Message]] = {
 }
 
 
-def with_flags(message: M) -> M:
+def with_flags[M: Message](message: M) -> M:
     """Sets the flags without which release 0.8.0 takes the sender for an older one, in place."""
     message.MergeFrom(cast("M", _FLAGS[type(message)]))
     return message

@@ -1,9 +1,8 @@
 """Declares, parses, validates and formats the fields of a settings dataclass."""
 
-from __future__ import annotations
-
 import dataclasses
 import functools
+import inspect
 import json
 import math
 import re
@@ -187,7 +186,7 @@ def settings_of(cls: type) -> tuple[Setting, ...]:
 def _settings_of(cls: type) -> tuple[Setting, ...]:
     hints = typing.get_type_hints(cls)
     found = []
-    own = vars(cls).get("__annotations__", {})
+    own = inspect.get_annotations(cls)
     for field in sorted(dataclasses.fields(cls), key=lambda field: field.name not in own):
         kind, optional = _kind_of(hints[field.name])
         default = field.default
@@ -221,7 +220,7 @@ def check_limits(settings: object) -> None:
 def _kind_of(hint: object) -> tuple[type, bool]:
     """Splits a type hint into its plain kind and whether None is allowed."""
     optional = False
-    if typing.get_origin(hint) in (typing.Union, types.UnionType):
+    if isinstance(hint, types.UnionType):
         inner = [arg for arg in typing.get_args(hint) if arg not in (type(None), Url)]
         optional = type(None) in typing.get_args(hint)
         assert len(inner) == 1, f"a setting has one type, not {hint}"

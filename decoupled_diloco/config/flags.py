@@ -1,7 +1,5 @@
 """Types that let click read flags as variables and files are read."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Shows the options of a command in named groups, so that the important ones come first."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, Final
 

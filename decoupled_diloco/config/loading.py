@@ -8,8 +8,6 @@ the closest known name, so a typo is never silently ignored. The sections and va
 programs are passed over, so that one file or one environment can serve a whole fleet.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import difflib
 import errno
@@ -22,7 +20,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from types import MappingProxyType
-from typing import Any, Final, Generic, Literal, NoReturn, ParamSpec, TypeVar
+from typing import Any, Final, Literal, NoReturn
 
 import click
 
@@ -41,9 +39,6 @@ from decoupled_diloco.config.text_files import parse_toml, read_text
 from decoupled_diloco.errors import CATALOGUE, EXIT_USAGE, DilocoError, Reason, UsageError
 from decoupled_diloco.fault_points import VARIABLE as FAULTS
 
-T = TypeVar("T")
-P = ParamSpec("P")
-CommandT = TypeVar("CommandT", bound=Callable[..., Any])
 Origin = Literal["flag", "env", "file", "default"]
 
 _SERVICE_LINK: Final = re.compile(r"\w+_(SERVICE_(HOST|PORT)\w*|PORT_\d+_(TCP|UDP|SCTP)\w*)")
@@ -60,7 +55,7 @@ logger = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Loaded(Generic[T]):
+class Loaded[T]:
     """Resolved settings and where each of them came from.
 
     Attributes:
@@ -98,7 +93,7 @@ class Loaded(Generic[T]):
         return "\n".join(lines) + "\n"
 
 
-def load_settings(
+def load_settings[T](
     cls: type[T],
     *,
     flags: Mapping[str, object],
@@ -163,7 +158,7 @@ def _implied(cls: type[Any], decided: Mapping[str, object]) -> dict[str, object]
     return cls.defaults_given(decided) if hasattr(cls, "defaults_given") else {}
 
 
-def _construct(
+def _construct[T](
     cls: type[T], values: Mapping[str, object], origins: Mapping[str, Origin], prefix: str
 ) -> T:
     """Builds the dataclass, adding the origin of each setting that an error names."""
@@ -301,7 +296,7 @@ def _key(section: str | None, name: str) -> str:
     return f"[{section}] {name}" if section else name
 
 
-def click_options(
+def click_options[CommandT: Callable[..., Any]](
     cls: type[Any],
     *,
     include: Collection[str] | None = None,
@@ -333,7 +328,9 @@ def click_options(
     return decorate
 
 
-def _option(setting: Setting, shown_default: str | None) -> Callable[[CommandT], CommandT]:
+def _option[CommandT: Callable[..., Any]](
+    setting: Setting, shown_default: str | None
+) -> Callable[[CommandT], CommandT]:
     click_types = {int: INTEGER, float: click.FLOAT, Path: click.Path(path_type=Path)}
     option = functools.partial(click.option, cls=GroupedOption, group=setting.group, default=None)
     help_text = f"{setting.help} [{setting.limits}]" if setting.choices else setting.help
@@ -360,7 +357,7 @@ _NO_COMMAND: Final[Any] = getattr(click.exceptions, "NoArgsIsHelpError", ())
 """click 8.1 has no such error, and treats a missing command as ``--help``."""
 
 
-def cli_errors(main: Callable[P, object]) -> Callable[P, NoReturn]:
+def cli_errors[**P](main: Callable[P, object]) -> Callable[P, NoReturn]:
     """Decorates the entry point of a CLI: every failure becomes one line and an exit code.
 
     The entry point calls its click command with ``standalone_mode=False``. An int that it returns
@@ -385,7 +382,7 @@ def cli_errors(main: Callable[P, object]) -> Callable[P, NoReturn]:
             unknown = isinstance(error, click.NoSuchOption)
             reason = Reason.CONFIG_UNKNOWN_KEY if unknown else Reason.CONFIG_INVALID
             _fail(reason, error.format_message(), exit_code=EXIT_USAGE)
-        except (KeyboardInterrupt, click.Abort):
+        except KeyboardInterrupt, click.Abort:
             sys.exit(EXIT_INTERRUPTED)
         except Exception as error:
             if isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT):

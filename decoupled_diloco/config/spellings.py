@@ -3,8 +3,6 @@
 Flags, variables, configuration files and scenarios all go through these functions.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from decimal import Decimal

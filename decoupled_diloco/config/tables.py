@@ -1,20 +1,15 @@
 """Builds a dataclass from a table of TOML or an object of JSON."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Mapping
-from typing import TypeVar
 
 import msgspec
 
 from decoupled_diloco.config.loading import refuse_unknown
 from decoupled_diloco.errors import Reason, UsageError
 
-T = TypeVar("T")
 
-
-def from_table(cls: type[T], table: Mapping[str, object], where: str) -> T:
+def from_table[T](cls: type[T], table: Mapping[str, object], where: str) -> T:
     """Returns an instance of ``cls``. Every message begins with ``where``.
 
     Raises:

@@ -1,11 +1,11 @@
 """Reads the small text files that users write."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 from pathlib import Path
 from typing import Any, Final
+
+from decoupled_diloco import presence
 
 _MAX_BYTES: Final = 1 << 20
 _DEEP_KEY: Final = re.compile(
@@ -23,7 +23,7 @@ def read_text(path: Path) -> str:
         ValueError: with the reason, if the file is missing, large or in another encoding.
     """
     try:
-        if path.stat().st_size > _MAX_BYTES or not path.is_file():
+        if path.stat().st_size > _MAX_BYTES or not presence.is_file(path):
             raise ValueError(f"it is not a regular file of at most {_MAX_BYTES} bytes")
         return path.read_text(encoding="utf-8-sig")
     except OSError as error:

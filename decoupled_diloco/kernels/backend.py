@@ -6,7 +6,7 @@ import os
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import cache, partial
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 import numpy as np
 
@@ -17,8 +17,6 @@ from decoupled_diloco.values.versions import SLAB, slab_digests
 if TYPE_CHECKING:
     from decoupled_diloco.kernels.machine_code import Loops
 
-A = TypeVar("A")
-T = TypeVar("T")
 
 State = tuple[Floats, Floats, Floats]
 """Published copy, residual and momentum."""
@@ -41,7 +39,7 @@ def load() -> Loops:
     return Loops()
 
 
-def bind(loop: Callable[..., T], memory: object, *arguments: object) -> Callable[[int, int], T]:
+def bind[T](loop: Callable[..., T], memory: object, *arguments: object) -> Callable[[int, int], T]:
     """Returns a loop's work on a range. It keeps the memory alive, even if its caller gives up."""
     work = partial(loop, *arguments)
     vars(work)["memory"] = memory
@@ -110,13 +108,13 @@ def num_threads() -> int:
     return max(_pools, default=1)
 
 
-def run_ranges(num_elements: int, work: Callable[[int, int], T]) -> list[T]:
+def run_ranges[T](num_elements: int, work: Callable[[int, int], T]) -> list[T]:
     """Calls ``work(start, stop)`` for ranges of slabs that cover a vector; returns the results."""
     # A single thread takes all at once, because it may have to wait for the GIL after each call.
     return run_each(work, _ranges(num_elements, SLAB if _pools else max(num_elements, 1)))
 
 
-def run_hashed(output: Floats, work: Callable[[int, int], T]) -> tuple[list[T], bytes]:
+def run_hashed[T](output: Floats, work: Callable[[int, int], T]) -> tuple[list[T], bytes]:
     """Like `run_ranges` for a kernel that writes ``output``; also returns its slab digests."""
 
     def work_and_hash(start: int, stop: int) -> tuple[T, bytes]:
@@ -126,7 +124,7 @@ def run_hashed(output: Floats, work: Callable[[int, int], T]) -> tuple[list[T], 
     return [result for result, _ in done], b"".join(digest for _, digest in done)
 
 
-def run_each(work: Callable[[A, A], T], jobs: Sequence[tuple[A, A]]) -> list[T]:
+def run_each[A, T](work: Callable[[A, A], T], jobs: Sequence[tuple[A, A]]) -> list[T]:
     """Calls ``work(*job)`` for each job on the kernels' threads, for which it must not wait."""
     pool = _pools.get(num_threads())
     run = pool.map if pool and len(jobs) > 1 else map

@@ -5,8 +5,6 @@ a block of 4-bit codes holds element i in its low half and element i + block / 2
 A level has at most 7 significant bits and a scale 8, so their product is exact in fp32.
 """
 
-from __future__ import annotations
-
 import ctypes
 from enum import IntEnum
 from functools import lru_cache

@@ -8,8 +8,6 @@ An intrinsic gets the types of its arguments. It returns its signature, and a fu
 generates its code from their values.
 """
 
-from __future__ import annotations
-
 import operator
 from collections.abc import Callable
 from typing import Any, Final

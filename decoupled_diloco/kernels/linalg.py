@@ -5,8 +5,6 @@ one thread, and the kernels' threads share blocks of a fixed size. All matrices 
 long as their rows or their columns are contiguous. A matrix *has rows* if these are.
 """
 
-from __future__ import annotations
-
 import ctypes
 import importlib.machinery
 import importlib.util

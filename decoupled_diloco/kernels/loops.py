@@ -5,8 +5,6 @@ processor. Only the payload of a NaN is unspecified. The loops work on one tile 
 take addresses, so that `machine_code` can call them without Numba. `backend` checks the sizes.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import numpy as np

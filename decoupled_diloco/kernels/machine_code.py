@@ -4,8 +4,6 @@ Numba's own cache costs each process a second of imports. It also suits only one
 and must be writable, so an image could not carry it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import hashlib

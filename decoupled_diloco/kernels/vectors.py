@@ -3,8 +3,6 @@
 A `Sum` is evaluated in one pass over its terms, so no term is ever decoded as a whole.
 """
 
-from __future__ import annotations
-
 import copy
 import sys
 from array import array

@@ -10,8 +10,6 @@ without a block (a final norm, an untied output head) join the smallest body fra
 without embeddings keeps the paper's fragment 0.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import json

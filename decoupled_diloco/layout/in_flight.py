@@ -3,8 +3,6 @@
 The learner enforces them, and ``diloco plan`` counts them. See docs/islands.md#memory-in-flight.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 PINNED_BUFFER_ELEMENTS: Final = 1 << 21

@@ -1,7 +1,5 @@
 """The elements of a layout: tensors, their roles, pieces and fragments."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import StrEnum
 from functools import cached_property

@@ -4,8 +4,6 @@ A range consists of whole slabs. Codecs, digests and norms all work slab by slab
 depends on the number of shards.
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """How tensors are spread over fragments: whole, by stride or size, or cut (paper appendix C)."""
 
-from __future__ import annotations
-
 import heapq
 from bisect import bisect_right
 from collections.abc import Iterable, Sequence

@@ -5,8 +5,6 @@ are interleaved in the fragment. *Band order* numbers the fragment's elements as
 contiguous, row by row. In band order, a band's elements in one range always form one interval.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence

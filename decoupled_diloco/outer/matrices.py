@@ -1,7 +1,5 @@
 """Finds the matrices in a fragment that an outer optimizer changes."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor

@@ -4,24 +4,19 @@ Only norms need data from outside a range. A computation that needs one is there
 yields a `Sum`, and is sent the norms of that sum's units over the whole fragment.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator
-from typing import TypeVar
 
 from decoupled_diloco.kernels import Doubles, Sum
 
-T = TypeVar("T")
-
-Measuring = Generator[Sum, Doubles, T]
+type Measuring[T] = Generator[Sum, Doubles, T]
 
 
-def measured(result: T | Measuring[T]) -> Measuring[T]:
+def measured[T](result: T | Measuring[T]) -> Measuring[T]:
     """Completes the call of a hook, which is a generator only if it needs norms."""
     return (yield from result) if isinstance(result, Generator) else result
 
 
-def locally(computation: Measuring[T]) -> T:
+def locally[T](computation: Measuring[T]) -> T:
     """Runs a computation on whole fragments, and returns its result."""
     try:
         wanted = next(computation)

@@ -1,7 +1,5 @@
 """The class from which every outer optimizer derives. See docs/outer-optimizers.md."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The fp32 vectors of a fragment."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 from typing import Final, Self

@@ -1,7 +1,5 @@
 """The outer step: SGD with (Nesterov) momentum in fp32 (paper section 2), and its update."""
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Mapping

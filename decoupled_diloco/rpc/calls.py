@@ -1,7 +1,5 @@
 """Counts network calls per thread, to verify that the training thread makes none."""
 
-from __future__ import annotations
-
 import threading
 from collections import Counter
 

@@ -5,8 +5,6 @@ delays a heartbeat. Both ends configure keepalive, because the defaults would re
 pings. Message limits stay at gRPC's default of 4 MiB; tensors travel in chunks.
 """
 
-from __future__ import annotations
-
 import ctypes
 import gc
 import ipaddress
@@ -502,7 +500,7 @@ def tune_allocator(*, one_heap: bool = False) -> bool:
     """
     try:
         is_glibc = bool(os.confstr("CS_GNU_LIBC_VERSION"))
-    except (ValueError, OSError):
+    except ValueError, OSError:
         return False
     if not is_glibc:
         return False

@@ -4,8 +4,6 @@ Only synchronizers hold the key. A learner compares terms and forwards claims. A
 on a claim only after `Claim.is_signed_with` succeeds.
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 from dataclasses import asdict, dataclass, replace

@@ -1,7 +1,5 @@
 """Converts a run's curves to and from their message."""
 
-from __future__ import annotations
-
 import math
 
 from decoupled_diloco.v1 import admin_pb2 as pb

@@ -1,7 +1,5 @@
 """Converts data sources to and from their messages."""
 
-from __future__ import annotations
-
 from decoupled_diloco.rpc.wire import malformed
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.values.data_sources import DataSource, check_seed

@@ -8,8 +8,6 @@
    The code may have expired by then.
 """
 
-from __future__ import annotations
-
 import base64
 import http.client
 import logging
@@ -157,7 +155,7 @@ class Enrollment:
         try:
             cert, key, authorities = (x.read_bytes() for x in tls_settings(self._folder).values())
             certificate = check_pair(KeyPair(cert, key), "tls.crt", "tls.key")
-        except (OSError, UsageError):
+        except OSError, UsageError:
             return None
         if certificate.scope.code != self._code.id or certificate.not_after < datetime.now(UTC):
             return None
@@ -239,9 +237,8 @@ def _shown_certificates(address: Address) -> list[x509.Certificate]:
         try:
             with closing(connection):
                 connection.connect()
-                # The socket itself has this method only from Python 3.13 on.
-                chain = cast("Any", connection.sock)._sslobj.get_unverified_chain()
-                return [x509.load_pem_x509_certificate(x.public_bytes().encode()) for x in chain]
+                chain = cast("ssl.SSLSocket", connection.sock).get_unverified_chain()
+                return [x509.load_der_x509_certificate(x) for x in chain]
         except (OSError, ValueError, http.client.HTTPException) as error:
             why = error
     raise DilocoError(

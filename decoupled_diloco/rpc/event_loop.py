@@ -1,7 +1,5 @@
 """Chooses the event loop of a synchronizer, and of a learner's background thread."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

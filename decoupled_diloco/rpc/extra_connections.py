@@ -1,7 +1,5 @@
 """The extra connections to one server, the decision to use them, and the stripes of a download."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import copy

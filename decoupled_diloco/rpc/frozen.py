@@ -1,7 +1,5 @@
 """Frozen parameters, as a learner describes them when it joins."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """A protobuf message as plain JSON values: numbers as numbers, bytes as hexadecimal."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

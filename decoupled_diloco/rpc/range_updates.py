@@ -1,7 +1,5 @@
 """Receives a shard's answer to the fetch of a range, on a learner, a relay or the leader."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from decoupled_diloco.codecs import Stager, get_codec

@@ -5,10 +5,8 @@ holds only a large chunk is therefore represented by a `RawChunk`, which refers 
 the received buffer, and reads like the message that it stands for.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
-from typing import Any, Final, NamedTuple, TypeVar, cast
+from typing import Any, Final, NamedTuple, cast
 from weakref import WeakValueDictionary
 
 import grpc.aio
@@ -24,22 +22,21 @@ from decoupled_diloco.v1.synchronizer_pb2 import (
     WatchResponse,
 )
 
-Bulk = TypeVar(
-    "Bulk",
-    PushRequest,
-    WatchResponse,
-    ReplicateResponse,
-    ReadResponse,
-    WriteRequest,
-    RecoverRequest,
-    RecoverResponse,
-)
-
 _KINDS: Final = (PushRequest, WatchResponse, ReplicateResponse, ReadResponse, WriteRequest)
 _MIN_BYTES: Final = 1 << 16
 _OFFSET_TAG: Final = b"\x08"
 _DATA_TAG: Final = b"\x12"
 _MAX_PREFIX_BYTES: Final = 32
+
+type BulkMessage = (
+    PushRequest
+    | WatchResponse
+    | ReplicateResponse
+    | ReadResponse
+    | WriteRequest
+    | RecoverRequest
+    | RecoverResponse
+)
 
 
 class _Chunk(NamedTuple):
@@ -90,14 +87,14 @@ class RawChunk:
 _IN_FLIGHT: Final[WeakValueDictionary[object, RawChunk]] = WeakValueDictionary()
 
 
-def raw_message(kind: type[Bulk], offset: int, data: Payload) -> Bulk:
+def raw_message[Bulk: BulkMessage](kind: type[Bulk], offset: int, data: Payload) -> Bulk:
     """Like `chunk_message`, for a stream that uses `serialize`. ``data`` must not change."""
     if len(data) < _MIN_BYTES or kind not in _KINDS:
         return chunk_message(kind, offset, data)
     return cast("Bulk", RawChunk(kind, offset, data))
 
 
-def raw_messages(
+def raw_messages[Bulk: BulkMessage](
     kind: type[Bulk], payload: Payload, chunk_bytes: int = CHUNK_BYTES
 ) -> Iterator[Bulk]:
     """Returns the `raw_message` of each chunk of a payload, in order.

@@ -1,7 +1,5 @@
 """Ends a wait that takes too long, or whose peer can no longer be reached."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
@@ -11,7 +9,6 @@ from decoupled_diloco.errors import DilocoError
 
 async def is_set_within(event: asyncio.Event, limit_s: float | None) -> bool:
     """Waits for an event, and returns False if ``limit_s`` seconds pass first."""
-    # Not wait_for, which in Python 3.11 may swallow a cancellation.
     with suppress(TimeoutError):
         async with asyncio.timeout(limit_s):
             return await event.wait()

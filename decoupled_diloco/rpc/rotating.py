@@ -1,12 +1,10 @@
 """A connection that picks up new certificates without dropping calls in flight."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import grpc.aio
 
@@ -24,9 +22,7 @@ from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.security.handshake import Examiner
 from decoupled_diloco.v1 import admin_pb2_grpc, synchronizer_pb2_grpc
 
-T = TypeVar("T")
-
-Stream = grpc.aio.UnaryStreamCall[Any, T] | grpc.aio.StreamStreamCall[Any, T]
+type Stream[T] = grpc.aio.UnaryStreamCall[Any, T] | grpc.aio.StreamStreamCall[Any, T]
 
 _CLOSED: Final = "the connection was closed"
 
@@ -95,7 +91,7 @@ class RotatingConnection:
         self._left: set[ChannelStubs] = set()
         self._link = self._opened()
 
-    async def ask(self, call: Callable[[ChannelStubs], Awaitable[T]]) -> T:
+    async def ask[T](self, call: Callable[[ChannelStubs], Awaitable[T]]) -> T:
         """Makes a call with a single response.
 
         Raises:
@@ -111,7 +107,7 @@ class RotatingConnection:
             raise
         raise await self._on_failed(failed)
 
-    async def stream(self, call: Callable[[ChannelStubs], Stream[T]]) -> AsyncGenerator[T, None]:
+    async def stream[T](self, call: Callable[[ChannelStubs], Stream[T]]) -> AsyncGenerator[T]:
         """Makes a call with a stream of responses.
 
         Raises:
@@ -162,7 +158,7 @@ class RotatingConnection:
         )
 
     @asynccontextmanager
-    async def _calling(self) -> AsyncGenerator[ChannelStubs, None]:
+    async def _calling(self) -> AsyncGenerator[ChannelStubs]:
         """Provides the channel for a new call, and counts the call until it ends."""
         count_call()
         self._security.look()

@@ -1,7 +1,5 @@
 """Converts run settings to and from the message that the synchronizer serves."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import astuple
 from typing import Any, Final

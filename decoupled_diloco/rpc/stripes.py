@@ -8,8 +8,6 @@ receiver's `Collector` where each one is. They are read in order, so flow contro
 buffer. A push needs neither, because its receiver takes chunks in any order.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import secrets
@@ -19,7 +17,7 @@ from typing import Final
 
 from decoupled_diloco.codecs import Payload
 from decoupled_diloco.errors import DilocoError, Reason
-from decoupled_diloco.rpc.raw_chunks import Bulk, raw_message
+from decoupled_diloco.rpc.raw_chunks import BulkMessage, raw_message
 from decoupled_diloco.rpc.reachability import is_set_within
 from decoupled_diloco.rpc.wire import malformed
 from decoupled_diloco.v1 import types_pb2
@@ -86,7 +84,7 @@ class Dealer:
         self._queues: dict[int, asyncio.Queue[_Piece | None]] = {}
         self._complete = asyncio.Event()
 
-    async def serve(self, number: int, kind: type[Bulk]) -> AsyncGenerator[Bulk, None]:
+    async def serve[Bulk: BulkMessage](self, number: int, kind: type[Bulk]) -> AsyncGenerator[Bulk]:
         """Yields the chunks of one stripe until `close`.
 
         Raises:
@@ -124,9 +122,9 @@ class Dealer:
             await queue.join()
             queue.put_nowait(piece)
 
-    async def spread(
-        self, kind: type[Bulk], messages: AsyncGenerator[Bulk, None]
-    ) -> AsyncGenerator[Bulk, None]:
+    async def spread[Bulk: BulkMessage](
+        self, kind: type[Bulk], messages: AsyncGenerator[Bulk]
+    ) -> AsyncGenerator[Bulk]:
         """Yields a main stream, with references in place of the chunks that stripes carry."""
         turns = itertools.count()
         async with aclosing(messages):
@@ -162,7 +160,7 @@ class Collector:
             raise _in_use(number)
         self._queues[number] = asyncio.Queue(1)
 
-    async def read(self, number: int, messages: AsyncIterator[Bulk]) -> None:
+    async def read[Bulk: BulkMessage](self, number: int, messages: AsyncIterator[Bulk]) -> None:
         """Reads an admitted stripe to its end. Raises MALFORMED unless it has only chunks."""
         queue = self._queues[number]
         try:
@@ -175,7 +173,7 @@ class Collector:
             if queue.empty():
                 queue.put_nowait(None)
 
-    async def take(self, number: int, kind: type[Bulk], limit_s: float) -> Bulk:
+    async def take[Bulk: BulkMessage](self, number: int, kind: type[Bulk], limit_s: float) -> Bulk:
         """Returns the next chunk of a stripe.
 
         Raises:
@@ -192,13 +190,15 @@ class Collector:
         self._on_lost()
         raise DilocoError(Reason.TRUNCATED, _LOST)
 
-    async def resolve(self, message: Bulk) -> Bulk:
+    async def resolve[Bulk: BulkMessage](self, message: Bulk) -> Bulk:
         """Returns a main stream's message, or the chunk that it refers to. Raises as `take`."""
         if number := message.chunk.stripe:
             return await self.take(number, type(message), PATIENCE_S)
         return message
 
-    async def gather(self, messages: AsyncIterator[Bulk]) -> AsyncGenerator[Bulk, None]:
+    async def gather[Bulk: BulkMessage](
+        self, messages: AsyncIterator[Bulk]
+    ) -> AsyncGenerator[Bulk]:
         """Undoes `Dealer.spread`, except that chunks stay smaller. Raises as `take`."""
         async for message in messages:
             yield await self.resolve(message)

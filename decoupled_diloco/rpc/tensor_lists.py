@@ -5,10 +5,8 @@ lists move into the message's field ``packed``. Each item there is a zstd frame 
 same type that holds a part of them. Shorter lists stay where every release reads them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import zstandard
 from google.protobuf.message import DecodeError
@@ -38,10 +36,8 @@ _FIELDS: Final = {
     GetRunResponse: ("tensors", "unshared_parameters"),
 }
 
-Listing = TypeVar("Listing", JoinRequest, JoinResponse, GetRunResponse)
 
-
-def packed(message: Listing) -> Listing:
+def packed[Listing: (JoinRequest, JoinResponse, GetRunResponse)](message: Listing) -> Listing:
     """Returns a copy with compressed lists, or the message itself if they are short.
 
     Raises:
@@ -70,7 +66,7 @@ def packed(message: Listing) -> Listing:
     return result
 
 
-def unpacked(message: Listing) -> Listing:
+def unpacked[Listing: (JoinRequest, JoinResponse, GetRunResponse)](message: Listing) -> Listing:
     """Undoes `packed` in place, and returns the message. It may come from an untrusted peer.
 
     Raises:
@@ -102,7 +98,9 @@ def unpacked(message: Listing) -> Listing:
     return message
 
 
-def _parts_of(message: Listing) -> Iterator[tuple[str, Any]]:
+def _parts_of[Listing: (JoinRequest, JoinResponse, GetRunResponse)](
+    message: Listing,
+) -> Iterator[tuple[str, Any]]:
     """Yields the name of a field with each consecutive part of its value."""
     sizes = dict.fromkeys(_FIELDS[type(message)], _ITEMS_PER_FRAME)
     for name, size in (sizes | {_TEXT: _CHARACTERS_PER_FRAME}).items():
@@ -111,5 +109,5 @@ def _parts_of(message: Listing) -> Iterator[tuple[str, Any]]:
             yield name, values[at : at + size]
 
 
-def _num_items(message: Listing) -> int:
+def _num_items[Listing: (JoinRequest, JoinResponse, GetRunResponse)](message: Listing) -> int:
     return sum(len(getattr(message, name)) for name in _FIELDS[type(message)])

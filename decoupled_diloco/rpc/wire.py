@@ -1,7 +1,5 @@
 """Converts between protobuf messages and values, and validates incoming ones."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Final
 

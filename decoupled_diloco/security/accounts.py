@@ -5,8 +5,6 @@ as the account that it has logged in to. Root is admitted too: it can read every
 ``kubectl port-forward`` connects as root.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ipaddress
 import os

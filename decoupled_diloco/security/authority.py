@@ -1,7 +1,5 @@
 """The folders of an authority (ca.crt, ca.key) and of a peer (tls.crt, tls.key, ca.crt)."""
 
-from __future__ import annotations
-
 import fcntl
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -9,6 +7,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Final
 
+from decoupled_diloco import presence
 from decoupled_diloco.files import make_private_folder, storage_errors, write_file
 from decoupled_diloco.security.certificates import (
     AUTHORITY_DAYS,
@@ -60,10 +59,10 @@ def make_missing_authority(folder: Path) -> None:
     """
     cert = folder / "ca.crt"
     with storage_errors(folder, "reading"):
-        if cert.exists():  # The folder may be read-only.
+        if presence.exists(cert):  # The folder may be read-only.
             return
     with locked(folder):
-        if not cert.exists():
+        if not presence.exists(cert):
             pair = new_authority(AUTHORITY_NAME, now=datetime.now(UTC), days=AUTHORITY_DAYS)
             write_file(folder / "ca.key", pair.key, mode=KEY_MODE)
             write_file(cert, pair.cert)

@@ -1,13 +1,11 @@
 """Creates a private X.509 authority, issues certificates by role, and parses certificates."""
 
-from __future__ import annotations
-
 import datetime
 import ipaddress
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
@@ -18,8 +16,6 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.security.identity import UNLIMITED, Role, Scope, spiffe_id
-
-_Extension = TypeVar("_Extension", bound=x509.ExtensionType)
 
 AUTHORITY_NAME: Final = "Decoupled DiLoCo"
 AUTHORITY_DAYS: Final = 3650.0
@@ -331,12 +327,14 @@ def is_signed_by(certificate: x509.Certificate, signer: x509.Certificate) -> boo
     """Whether a certificate names this issuer and has its signature."""
     try:
         certificate.verify_directly_issued_by(signer)
-    except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm):
+    except ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm:
         return False
     return True
 
 
-def _extension(parsed: x509.Certificate, kind: type[_Extension]) -> _Extension | None:
+def _extension[Extension: x509.ExtensionType](
+    parsed: x509.Certificate, kind: type[Extension]
+) -> Extension | None:
     try:
         return parsed.extensions.get_extension_for_class(kind).value
     except x509.ExtensionNotFound:

@@ -8,8 +8,6 @@ The text is the code's id, a dot, and its fields in base64. To keep it short, th
 compressed against the authority's, which the site gets from the hub's handshake.
 """
 
-from __future__ import annotations
-
 import base64
 import datetime
 import os
@@ -86,7 +84,7 @@ class Code(msgspec.Struct, frozen=True, array_like=True):
                 self.packed, _MAX_BYTES
             )
             return KeyPair(pem_of(x509.load_der_x509_certificate(der)), key_pem(key))
-        except (ValueError, zlib.error):
+        except ValueError, zlib.error:
             raise _damaged() from None
 
 
@@ -145,7 +143,7 @@ def parse_code(text: str) -> Code:
         unpacker = zlib.decompressobj()
         fields = unpacker.decompress(base64.urlsafe_b64decode(f"{found[2]}=="), _MAX_BYTES)
         code = msgspec.msgpack.decode(fields, type=Code)
-    except (ValueError, zlib.error, msgspec.DecodeError):
+    except ValueError, zlib.error, msgspec.DecodeError:
         raise _damaged() from None
     if not unpacker.eof or code.id != found[1] or not code.addresses:
         raise _damaged()

@@ -1,7 +1,5 @@
 """The connection security of one process: certificates, a token, or plaintext."""
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections.abc import Mapping, Sequence

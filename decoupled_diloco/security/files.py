@@ -1,7 +1,5 @@
 """A value built from files and rebuilt when one of them changes."""
 
-from __future__ import annotations
-
 import codecs
 import logging
 import math
@@ -11,13 +9,11 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.spool import Spool
 from decoupled_diloco.telemetry.logs import ChangeLogger
-
-T = TypeVar("T")
 
 logger = logging.getLogger(__name__)
 
@@ -29,7 +25,7 @@ _TICK_S: Final = 2.5
 _clock = time.monotonic
 
 
-class WatchedFiles(Generic[T]):
+class WatchedFiles[T]:
     """The current value of a set of files. Thread-safe.
 
     Files that are replaced one by one are briefly inconsistent. The previous value stays in use

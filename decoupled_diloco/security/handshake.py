@@ -1,20 +1,16 @@
 """Diagnoses failed connections by repeating the TLS handshake, since gRPC gives little detail."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import ssl
 import time
 from collections.abc import Callable
 from datetime import UTC, datetime
-from typing import Final, TypeVar
+from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.security.certificates import why_refused
 from decoupled_diloco.security.credentials import Material, Security
-
-T = TypeVar("T")
 
 TIMEOUT_S: Final = 2.0
 """Timeout for connecting, and separately for the whole exchange that follows."""
@@ -141,7 +137,7 @@ class _TlsSession:
         except ssl.SSLEOFError:
             return False
 
-    def _do(self, step: Callable[[], T]) -> T:
+    def _do[T](self, step: Callable[[], T]) -> T:
         while True:
             try:
                 done = step()
@@ -180,7 +176,7 @@ def _speaks_tls(host: str, port: int) -> bool:
         with socket.create_connection((host, port), TIMEOUT_S) as plain:
             _TlsSession(context, plain, host).begin()
             return True
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
 
 
@@ -213,7 +209,7 @@ def _why_not(host: str, port: int, security: Security) -> str | None:
                 "them out here and pass --insecure"
             )
         is_refused = any(word in str(error.reason) for word in ("CERTIFICATE", "UNKNOWN_CA"))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     return _why_refused(material) if is_refused else None
 

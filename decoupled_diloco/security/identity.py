@@ -5,8 +5,6 @@ names, addresses and the common name are never used for it. The subject may narr
 This module does no I/O: gRPC's information about the peer is passed in.
 """
 
-from __future__ import annotations
-
 import functools
 import re
 from collections.abc import Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Security settings that are common to all processes."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 

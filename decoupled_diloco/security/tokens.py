@@ -3,8 +3,6 @@
 The table holds only digests, so reading it does not reveal a usable token.
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import secrets

@@ -1,7 +1,5 @@
 """Certificate validity periods, expiry warnings and expiry metrics."""
 
-from __future__ import annotations
-
 import datetime
 import logging
 from collections.abc import Mapping

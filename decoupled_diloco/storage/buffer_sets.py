@@ -4,13 +4,11 @@ Buffers are not part of the layout. The run keeps one set at a time. Its metadat
 model for exports, because that may change while the run's own description cannot.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import json
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import Any, Final, Self, TypeVar
+from typing import Any, Final, Self
 
 import numpy as np
 import safetensors
@@ -29,7 +27,6 @@ MAX_PAYLOAD_BYTES: Final = 256 << 20
 FloatArrays = Mapping[str, NDArray[Any]]
 """By name, the buffers that can hold NaN or infinity."""
 
-_Value = TypeVar("_Value")
 
 _DTYPES: Final = {
     "BOOL": "u1", "U8": "u1", "I8": "i1", "U16": "<u2", "I16": "<i2", "U32": "<u4", "I32": "<i4",
@@ -161,7 +158,7 @@ class BufferSet:
     def _listed(self, key: str) -> tuple[str, ...]:
         return self._metadata(key, "[]", lambda text: tuple(map(str, json.loads(text))))
 
-    def _metadata(self, key: str, default: str, parse: Callable[[str], _Value]) -> _Value:
+    def _metadata[Value](self, key: str, default: str, parse: Callable[[str], Value]) -> Value:
         try:
             header = json.loads(self.payload[8 : self.data_offset])
             return parse((header.get("__metadata__") or {}).get(key, default))
@@ -272,9 +269,9 @@ def _array_of(dtype: str, data: bytes) -> NDArray[Any]:
         is_nan = np.isin(np.frombuffer(data, dtype="u1"), _NAN_BYTES[dtype])
         return np.where(is_nan, np.float16("nan"), np.float16(0))
     if dtype == "F8_E5M2":  # the upper half of an fp16
-        return (np.frombuffer(data, dtype="u1").astype("<u2") << 8).view("<f2")
+        return np.frombuffer(np.frombuffer(data, dtype="u1").astype("<u2") << 8, dtype="<f2")
     if dtype == "BF16":  # the upper half of an fp32
-        return (np.frombuffer(data, dtype="<u2").astype("<u4") << 16).view("<f4")
+        return np.frombuffer(np.frombuffer(data, dtype="<u2").astype("<u4") << 16, dtype="<f4")
     return np.frombuffer(data, dtype=_DTYPES[dtype])
 
 

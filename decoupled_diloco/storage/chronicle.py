@@ -4,8 +4,6 @@ Journals stay on the machines that wrote them. The chronicle is stored and repli
 curves instead, so every synchronizer and every store has it.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Any, Literal, Self
 

@@ -1,16 +1,14 @@
 """The file that holds a run's curves, in a store and in its snapshots."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 from itertools import pairwise
 from pathlib import Path
 from typing import Any, Final
 
+from decoupled_diloco import presence
 from decoupled_diloco.errors import UsageError
 from decoupled_diloco.files import storage_errors
-from decoupled_diloco.storage import presence
 from decoupled_diloco.storage.records import corrupt, read_file, require_keys
 from decoupled_diloco.storage.store_format import CHRONICLE_FILE, STORE_FORMAT, seal, unseal
 from decoupled_diloco.values.curves import MAX_NAMES, Curve, Curves, Point, check_names

@@ -4,17 +4,15 @@ Restarts, restores, exports and changes of the number of shards all read through
 takes no lock and changes no file.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from io import BufferedIOBase
 from pathlib import Path
 from typing import Any
 
+from decoupled_diloco import presence
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Layout, Share, ranges_of
 from decoupled_diloco.outer import FragmentState
-from decoupled_diloco.storage import presence
 from decoupled_diloco.storage import store_format as names
 from decoupled_diloco.storage.range_files import WHOLE, RangeFile, RangeFiles, apply_file, using
 from decoupled_diloco.storage.records import StoredRound, listing

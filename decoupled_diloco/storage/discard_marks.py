@@ -5,8 +5,6 @@ line of the run that went back (see `snapshots.line_of`), because the rollback o
 discard anything for an original that is still training.
 """
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Final

@@ -1,7 +1,5 @@
 """The fsspec file system of ``diloco://HOST/PATH``, a folder that a `FolderServer` holds."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import json

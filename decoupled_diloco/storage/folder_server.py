@@ -10,8 +10,6 @@
 With TLS, a client must show a token that only the holder of the learner's key can derive.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hmac
 import json
@@ -23,6 +21,7 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import parse_qsl, unquote, urlsplit
 
+from decoupled_diloco import presence
 from decoupled_diloco.files import fsync_path
 
 PORT: Final = 8090
@@ -81,7 +80,7 @@ class _Handler(BaseHTTPRequestHandler):
             self._write(path, int(query["start"]), int(self.headers.get("Content-Length", 0)))
         elif self.command == "POST":
             fsync_path(path.replace(self._within(query["to"])).parent)
-        elif path.is_dir():
+        elif presence.is_dir(path):
             path.rmdir()
         else:
             path.unlink()
@@ -124,5 +123,5 @@ def _list(folder: Path) -> bytes:
     sizes: dict[str, int | None] = {}
     for path in folder.iterdir():
         with contextlib.suppress(FileNotFoundError):  # Another rank has renamed its file since.
-            sizes[path.name] = None if path.is_dir() else path.stat().st_size
+            sizes[path.name] = None if presence.is_dir(path) else path.stat().st_size
     return json.dumps(sizes).encode()

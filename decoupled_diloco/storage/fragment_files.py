@@ -4,8 +4,6 @@ A checkpoint is a safetensors file with a `FragmentState`. A log entry is a seal
 followed by the merged gradient of one round. Readers raise ``ValueError`` for damaged contents.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import hashlib
 import json

@@ -7,8 +7,6 @@ These files do not say how they belong together. The record names them, with the
 checksum of each checkpoint. In a snapshot, they all lie in its one folder.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from io import BufferedIOBase

@@ -8,8 +8,6 @@ Every function blocks on the network, and raises a `DilocoError` that gives the 
 - STORAGE_FAILED: anything else, such as a missing object, or an upload that the server changed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib

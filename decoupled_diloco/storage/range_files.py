@@ -9,8 +9,6 @@ record suffice to find them. A file that no record leads to has no effect. The d
 files cover only the range.
 """
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Iterable, Iterator

@@ -4,20 +4,18 @@ A restarting synchronizer and an export both use this module, so they choose the
 takes no lock and changes no file.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from io import BufferedIOBase
 from pathlib import Path
-from typing import Annotated, Any, Final, Generic, Literal, NamedTuple, Protocol, Self, TypeVar
+from typing import Annotated, Any, Final, Literal, NamedTuple, Protocol, Self
 
 import msgspec
 
+from decoupled_diloco import presence
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import MAX_SHARDS
-from decoupled_diloco.storage import presence
 from decoupled_diloco.storage import store_format as names
 from decoupled_diloco.storage.named_files import NamedFiles
 from decoupled_diloco.values.versions import Version
@@ -46,13 +44,8 @@ class Round(Protocol):
         """The version of each fragment."""
 
 
-T = TypeVar("T")
-R = TypeVar("R", bound=Round)
-E = TypeVar("E", bound="StoredRound[Any]")
-
-
 @dataclass(frozen=True, slots=True, kw_only=True)
-class StoredRound(Generic[R]):
+class StoredRound[R: Round]:
     """The content of a record file.
 
     Attributes:
@@ -128,7 +121,7 @@ class RecordFile(NamedTuple):
     global_step: int
     path: Path
 
-    def read(self, decode: Callable[[bytes], E]) -> E:
+    def read[E: StoredRound[Any]](self, decode: Callable[[bytes], E]) -> E:
         """Like `read_file`, and checks that the file holds the round that its name gives."""
         stored = read_file(self.path, decode)
         if (stored.record.term, stored.record.global_step) != (self.term, self.global_step):
@@ -156,11 +149,13 @@ def listing(directory: Path) -> list[Path]:
     """Returns what a directory holds; nothing if it does not exist."""
     try:
         return list(directory.iterdir())
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return []
 
 
-def readable(files: Iterable[RecordFile], decode: Callable[[bytes], E]) -> Iterator[E]:
+def readable[E: "StoredRound[Any]"](
+    files: Iterable[RecordFile], decode: Callable[[bytes], E]
+) -> Iterator[E]:
     """Yields the content of the record files that are neither damaged nor missing."""
     for file in files:
         try:
@@ -170,7 +165,7 @@ def readable(files: Iterable[RecordFile], decode: Callable[[bytes], E]) -> Itera
                 raise
 
 
-def newest_complete(
+def newest_complete[E: "StoredRound[Any]", T](
     files: Sequence[RecordFile], decode: Callable[[bytes], E], load: Callable[[E], T]
 ) -> tuple[RecordFile, T]:
     """Loads the newest round, skipping only rounds that a power cut may have torn.
@@ -208,7 +203,7 @@ def newest_complete(
             )
 
 
-def _may_be_torn(
+def _may_be_torn[E: "StoredRound[Any]"](
     file: RecordFile, stored: E | None, older: list[RecordFile], decode: Callable[[bytes], E]
 ) -> bool:
     """Whether a round was committed without fsync.
@@ -235,7 +230,7 @@ def open_file(path: Path) -> BufferedIOBase:
         raise DilocoError(Reason.STORE_LOST, f"{path} is missing", path=path) from error
 
 
-def read_file(path: Path, decode: Callable[[bytes], T]) -> T:
+def read_file[T](path: Path, decode: Callable[[bytes], T]) -> T:
     """Reads and decodes a small file.
 
     Raises:

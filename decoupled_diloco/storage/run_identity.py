@@ -3,8 +3,6 @@
 The uid is part of the run's description, which standbys copy unchanged and a restore keeps.
 """
 
-from __future__ import annotations
-
 import hashlib
 import secrets
 from collections.abc import Mapping
@@ -12,9 +10,10 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any, Final
 
+from decoupled_diloco import presence
 from decoupled_diloco.compat.stores import stores_near
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
-from decoupled_diloco.storage import objects, presence
+from decoupled_diloco.storage import objects
 from decoupled_diloco.storage.store_format import RUN_FILE, STORES_OF_A_RUN, seal, unseal
 from decoupled_diloco.values.urls import Url
 
@@ -98,7 +97,7 @@ def uid_at(folder: Path | Url) -> str | None:
     try:
         content = unseal(file.read_bytes() if isinstance(file, Path) else data)
         return uid_of(content["run_id"], content["description"])
-    except (OSError, DilocoError, KeyError, TypeError):
+    except OSError, DilocoError, KeyError, TypeError:
         return None  # Damage is reported when the state is loaded.
 
 

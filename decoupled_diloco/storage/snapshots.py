@@ -1,7 +1,5 @@
 """Names of snapshots and of the files in them."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import re

@@ -1,7 +1,5 @@
 """The names and checksums of a store on disk, shared by its writer and by read-only readers."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import re

@@ -1,12 +1,10 @@
 """Blocks: totals of consecutive records of one kind, which grow wider as a run gets longer."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
-from typing import Final, Self, TypeVar
+from typing import Final, Self
 
 from decoupled_diloco.telemetry.records import Evaluation, Round, RoundData, SiteTotals, Step
 
@@ -206,10 +204,7 @@ class EvaluationBlock:
         return True
 
 
-Block = TypeVar("Block", StepBlock, RoundBlock, EvaluationBlock)
-
-
-def condensed(blocks: list[Block]) -> list[Block]:
+def condensed[Block: (StepBlock, RoundBlock, EvaluationBlock)](blocks: list[Block]) -> list[Block]:
     """Joins neighbours, in place, up to the power of two that leaves about `MAX_BLOCKS` blocks."""
     width = 1 << (max(sum(block.count for block in blocks) - 1, 0) // MAX_BLOCKS).bit_length()
     joined = blocks[:1]

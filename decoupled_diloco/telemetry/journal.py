@@ -1,7 +1,5 @@
 """Journals: one file of JSON lines per process, with the events that reports are built from."""
 
-from __future__ import annotations
-
 import errno
 import json
 import logging
@@ -15,6 +13,7 @@ from io import FileIO
 from pathlib import Path
 from typing import Final
 
+from decoupled_diloco import presence
 from decoupled_diloco.errors import DilocoError
 from decoupled_diloco.fault_points import wall as wall_clock
 from decoupled_diloco.files import make_private_folder, storage_errors
@@ -88,7 +87,7 @@ class Journal:
                 make_private_folder(path.parent)
                 self._torn = _is_torn(path)
                 self._file = path.open("ab", buffering=0)
-                if path.is_file() and not path.is_symlink():
+                if presence.is_file(path) and not path.is_symlink():
                     self._rotate_at = SEGMENT_BYTES
         except DilocoError as error:
             self._refusal = error

@@ -4,8 +4,6 @@ Libraries only ever call ``logging.getLogger(__name__)`` and put facts into ``ex
 points of the processes call ``configure_logging`` once.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import sys
@@ -94,7 +92,7 @@ class _SpooledOutput:
 def _standard_error() -> TextIO | _SpooledOutput:
     try:
         return _SpooledOutput(sys.stderr.fileno())
-    except (AttributeError, ValueError):  # The stream is closed, or is not a file.
+    except AttributeError, ValueError:  # The stream is closed, or is not a file.
         return sys.stderr
 
 

@@ -4,8 +4,6 @@ Each process declares a table of metrics and can export only those. Tests check 
 dashboard and the alert rules against the tables.
 """
 
-from __future__ import annotations
-
 import functools
 import importlib.metadata
 import platform

@@ -4,8 +4,6 @@ A killed process may leave a torn last line, and the restarted process appends a
 is tolerated at the end of a file and reported anywhere else.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import sys

@@ -4,8 +4,6 @@ A segment is named after the offset at which it ends, as in ``learner-0.jsonl.33
 segment is never removed, so an offset keeps its meaning across rotations and restarts.
 """
 
-from __future__ import annotations
-
 import glob
 import shutil
 from contextlib import suppress

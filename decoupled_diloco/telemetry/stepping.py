@@ -1,7 +1,5 @@
 """The time that a learner spent in inner steps, as intervals of unix time."""
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Sequence
 from typing import Final

@@ -4,8 +4,6 @@ The writer of a journal folds old segments into ``NAME.summary`` and removes the
 further lines in the same way, so neither disk nor memory grows with the steps and rounds of a run.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import os

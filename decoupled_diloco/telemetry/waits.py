@@ -5,8 +5,6 @@ logged. It ends when the synchronizer logs its end or exits. A paused process ca
 logs the whole pause afterwards.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Iterable, Mapping

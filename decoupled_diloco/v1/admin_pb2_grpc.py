@@ -5,7 +5,7 @@ import warnings
 
 from decoupled_diloco.v1 import admin_pb2 as decoupled__diloco_dot_v1_dot_admin__pb2
 
-GRPC_GENERATED_VERSION = '1.78.0'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -25,7 +25,7 @@ if _version_not_supported:
     )
 
 
-class AdminServiceStub(object):
+class AdminServiceStub:
     """Administration of a run.
     """
 
@@ -77,7 +77,7 @@ class AdminServiceStub(object):
                 _registered_method=True)
 
 
-class AdminServiceServicer(object):
+class AdminServiceServicer:
     """Administration of a run.
     """
 
@@ -188,7 +188,7 @@ def add_AdminServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class AdminService(object):
+class AdminService:
     """Administration of a run.
     """
 
@@ -409,7 +409,7 @@ class AdminService(object):
             _registered_method=True)
 
 
-class AuthorityServiceStub(object):
+class AuthorityServiceStub:
     """Gives certificates to sites. Every synchronizer serves it, whether it leads or not.
     """
 
@@ -441,7 +441,7 @@ class AuthorityServiceStub(object):
                 _registered_method=True)
 
 
-class AuthorityServiceServicer(object):
+class AuthorityServiceServicer:
     """Gives certificates to sites. Every synchronizer serves it, whether it leads or not.
     """
 
@@ -504,7 +504,7 @@ def add_AuthorityServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class AuthorityService(object):
+class AuthorityService:
     """Gives certificates to sites. Every synchronizer serves it, whether it leads or not.
     """
 

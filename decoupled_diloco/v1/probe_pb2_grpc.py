@@ -5,7 +5,7 @@ import warnings
 
 from decoupled_diloco.v1 import probe_pb2 as decoupled__diloco_dot_v1_dot_probe__pb2
 
-GRPC_GENERATED_VERSION = '1.78.0'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -25,7 +25,7 @@ if _version_not_supported:
     )
 
 
-class ProbeServiceStub(object):
+class ProbeServiceStub:
     """Served by leaders, standbys and shards alike; knows nothing of the run.
     """
 
@@ -42,7 +42,7 @@ class ProbeServiceStub(object):
                 _registered_method=True)
 
 
-class ProbeServiceServicer(object):
+class ProbeServiceServicer:
     """Served by leaders, standbys and shards alike; knows nothing of the run.
     """
 
@@ -69,7 +69,7 @@ def add_ProbeServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class ProbeService(object):
+class ProbeService:
     """Served by leaders, standbys and shards alike; knows nothing of the run.
     """
 

@@ -5,7 +5,7 @@ import warnings
 
 from decoupled_diloco.v1 import replication_pb2 as decoupled__diloco_dot_v1_dot_replication__pb2
 
-GRPC_GENERATED_VERSION = '1.78.0'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -25,7 +25,7 @@ if _version_not_supported:
     )
 
 
-class ReplicationServiceStub(object):
+class ReplicationServiceStub:
     """Served by the leader to standbys.
     """
 
@@ -42,7 +42,7 @@ class ReplicationServiceStub(object):
                 _registered_method=True)
 
 
-class ReplicationServiceServicer(object):
+class ReplicationServiceServicer:
     """Served by the leader to standbys.
     """
 
@@ -70,7 +70,7 @@ def add_ReplicationServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class ReplicationService(object):
+class ReplicationService:
     """Served by the leader to standbys.
     """
 

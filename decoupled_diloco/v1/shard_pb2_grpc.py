@@ -5,7 +5,7 @@ import warnings
 
 from decoupled_diloco.v1 import shard_pb2 as decoupled__diloco_dot_v1_dot_shard__pb2
 
-GRPC_GENERATED_VERSION = '1.78.0'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -25,7 +25,7 @@ if _version_not_supported:
     )
 
 
-class ShardServiceStub(object):
+class ShardServiceStub:
     """Served by a shard. A shard also serves Push and Watch of SynchronizerService, for its ranges.
     """
 
@@ -52,7 +52,7 @@ class ShardServiceStub(object):
                 _registered_method=True)
 
 
-class ShardServiceServicer(object):
+class ShardServiceServicer:
     """Served by a shard. A shard also serves Push and Watch of SynchronizerService, for its ranges.
     """
 
@@ -104,7 +104,7 @@ def add_ShardServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class ShardService(object):
+class ShardService:
     """Served by a shard. A shard also serves Push and Watch of SynchronizerService, for its ranges.
     """
 

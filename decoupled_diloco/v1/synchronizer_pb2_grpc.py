@@ -6,7 +6,7 @@ import warnings
 from decoupled_diloco.v1 import buffers_pb2 as decoupled__diloco_dot_v1_dot_buffers__pb2
 from decoupled_diloco.v1 import synchronizer_pb2 as decoupled__diloco_dot_v1_dot_synchronizer__pb2
 
-GRPC_GENERATED_VERSION = '1.78.0'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -26,7 +26,7 @@ if _version_not_supported:
     )
 
 
-class SynchronizerServiceStub(object):
+class SynchronizerServiceStub:
     """The synchronizer: collects outer gradients of one fragment at a time, merges, publishes.
     """
 
@@ -113,7 +113,7 @@ class SynchronizerServiceStub(object):
                 _registered_method=True)
 
 
-class SynchronizerServiceServicer(object):
+class SynchronizerServiceServicer:
     """The synchronizer: collects outer gradients of one fragment at a time, merges, publishes.
     """
 
@@ -319,7 +319,7 @@ def add_SynchronizerServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class SynchronizerService(object):
+class SynchronizerService:
     """The synchronizer: collects outer gradients of one fragment at a time, merges, publishes.
     """
 

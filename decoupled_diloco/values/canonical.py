@@ -1,7 +1,5 @@
 """Canonical JSON, in which a value has one spelling: sorted keys, no white space and no NaN."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Upper bounds for counters received from other processes."""
 
-from __future__ import annotations
-
 from typing import Final
 
 MAX_COUNT: Final = 2**53

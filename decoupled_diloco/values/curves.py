@@ -1,7 +1,5 @@
 """A run's training loss and evaluations by global step, thinned to a bounded size."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace

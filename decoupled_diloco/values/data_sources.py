@@ -1,7 +1,5 @@
 """The data sets of a run, as learners declare them and the leader records them."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, fields, replace

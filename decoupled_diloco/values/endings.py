@@ -1,7 +1,5 @@
 """How far a run is from its end, for the leader, the learners and the launchers alike."""
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 SCRIPT_ENDED: Final = "done"

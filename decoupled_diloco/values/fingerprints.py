@@ -1,7 +1,5 @@
 """Digests by which learners are compared: named fingerprints, and a process's opening."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 

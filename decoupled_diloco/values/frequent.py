@@ -1,15 +1,11 @@
 """Values that are made at every inner step of every learner, or in every round."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
-from typing import TypeVar, dataclass_transform
-
-T = TypeVar("T")
+from typing import dataclass_transform
 
 
 @dataclass_transform(frozen_default=True)
-def frequent(cls: type[T]) -> type[T]:
+def frequent[T](cls: type[T]) -> type[T]:
     """A dataclass that is frozen by the type checker alone.
 
     ``frozen=True`` sets every field through ``object.__setattr__``, which makes a value

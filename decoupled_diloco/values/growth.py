@@ -7,8 +7,6 @@ others would be repeats. Each further epoch shuffles all samples together.
 Stored runs count these positions, so the rule never changes.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from decoupled_diloco.values.data_sources import DataSource

@@ -1,7 +1,5 @@
 """The label with which an island that may shrink tells the leader its size."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Final

@@ -4,8 +4,6 @@ One step may move a thousand places. The leader therefore keeps them packed, and
 when it needs that source.
 """
 
-from __future__ import annotations
-
 import base64
 import functools
 import struct

@@ -4,8 +4,6 @@ Learners shuffle within these windows, and the leader keeps each learner in a wi
 Stored runs depend on the borders, so they never change.
 """
 
-from __future__ import annotations
-
 
 def find_short_window(length: int, window_size: int) -> range:
     """Returns the positions that full windows leave over, which may be none.

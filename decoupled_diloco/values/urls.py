@@ -1,7 +1,5 @@
 """URLs of object storage, which some settings and arguments accept in place of a path."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from pathlib import Path

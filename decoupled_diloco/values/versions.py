@@ -1,7 +1,5 @@
 """Fragment versions with their digests, and learner incarnations."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable
 from dataclasses import dataclass

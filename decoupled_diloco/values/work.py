@@ -1,7 +1,5 @@
 """The totals of the leader's account of work."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 

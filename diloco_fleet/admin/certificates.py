@@ -9,8 +9,6 @@ synchronizer/denied             the synchronizers' deny list (denied_file), init
 relay/denied                    the same for the relays
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import datetime
@@ -25,6 +23,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
+from decoupled_diloco import presence
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.files import storage_errors, write_file
 from decoupled_diloco.security.authority import KEY_MODE, TLS_FILES, tls_settings
@@ -130,7 +129,7 @@ class CertificateFolder:
         Raises:
             UsageError: CONFIG_CONFLICT.
         """
-        is_away = self._ca_cert.exists() and not self._ca_key.exists()
+        is_away = presence.exists(self._ca_cert) and not presence.exists(self._ca_key)
         if is_away and self._existing is not Existing.OVERWRITE:
             raise UsageError(
                 Reason.CONFIG_CONFLICT,
@@ -209,7 +208,7 @@ class CertificateFolder:
         """
         path = self._root / role / "denied"
         with self._locked():
-            if not path.exists():
+            if not presence.exists(path):
                 self._write(path, b"# One ROLE/NAME per line.\n")
 
     def _issue(
@@ -258,7 +257,7 @@ class CertificateFolder:
         Raises:
             UsageError: CONFIG_CONFLICT if one exists and the policy is ``REFUSE``.
         """
-        there = [path for path in paths if path.exists()]
+        there = [path for path in paths if presence.exists(path)]
         if there and self._existing is Existing.REFUSE:
             raise UsageError(
                 Reason.CONFIG_CONFLICT,
@@ -277,13 +276,13 @@ class CertificateFolder:
                 found = check_pair(pair, str(cert), str(key))
             except UsageError:  # the writer was killed between key and certificate
                 return False
-            is_ours = ca.exists() and ca.read_bytes() == authority.cert
+            is_ours = presence.exists(ca) and ca.read_bytes() == authority.cert
         lifetime = found.not_after - found.not_before
         fits = set(hosts) <= set(found.hosts) and found.scope == scope
         return is_ours and fits and self._now < found.not_before + lifetime * _RENEW_AT
 
     def _authority(self) -> KeyPair:
-        if not (self._ca_cert.exists() and self._ca_key.exists()):
+        if not (presence.exists(self._ca_cert) and presence.exists(self._ca_key)):
             raise UsageError(
                 Reason.RUN_NOT_FOUND,
                 f"{self._ca_cert.parent} holds no authority (ca.crt and ca.key); make one with "
@@ -309,7 +308,7 @@ class CertificateFolder:
 
     def _make_folder(self, folder: Path) -> None:
         """Creates a folder that only its owner can write to, regardless of the umask."""
-        for missing in reversed([x for x in (folder, *folder.parents) if not x.exists()]):
+        for missing in reversed([x for x in (folder, *folder.parents) if not presence.exists(x)]):
             missing.mkdir(exist_ok=True)
             missing.chmod(missing.stat().st_mode & ~0o022)
 
@@ -337,7 +336,7 @@ def hub_secrets(root: Path) -> list[dict[str, Any]]:
         DilocoError: STORAGE_FAILED.
     """
     for name in ("synchronizer-0", "synchronizer-1"):
-        if not (root / Role.SYNCHRONIZER / name).is_dir():
+        if not presence.is_dir(root / Role.SYNCHRONIZER / name):
             raise _missing(
                 root, name, "--synchronizer synchronizer-0 --synchronizer synchronizer-1"
             )
@@ -359,7 +358,7 @@ def datacenter_secrets(root: Path, datacenter: str) -> list[dict[str, Any]]:
         raise _missing(root, f"{datacenter}-0", f"--learners {datacenter}=N")
     files = {f"{x.name}.{kind}": x / f"tls.{kind}" for x in folders for kind in ("crt", "key")}
     secrets = [_secret(f"{datacenter}-learners-tls", {"ca.crt": folders[0] / "ca.crt", **files})]
-    if (relay := root / Role.RELAY / datacenter / "tls.crt").exists():
+    if presence.exists(relay := root / Role.RELAY / datacenter / "tls.crt"):
         secrets.append(_secret_of(f"relay-{datacenter}", relay.parent))
     return secrets
 

@@ -3,14 +3,14 @@
 A user of the container engine can already read every volume, so this grants nothing new.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
+
+from decoupled_diloco import presence
 
 DEFAULT_PROJECT: Final = "decoupled-diloco"
 """The name that compose/compose.yaml gives its project."""
@@ -33,7 +33,7 @@ def project_here() -> str:
         with suppress(OSError):
             if names := _NAMING.findall(Path(file).read_text(errors="replace")):
                 return str(names[-1])
-    return DEFAULT_PROJECT if Path("compose.yaml").exists() else ""
+    return DEFAULT_PROJECT if presence.exists(Path("compose.yaml")) else ""
 
 
 def synchronizers_of(project: str) -> dict[str, str]:
@@ -55,6 +55,6 @@ def _docker(*arguments: str) -> str:
         done = subprocess.run(
             ["docker", *arguments], capture_output=True, text=True, check=True, timeout=_CALL_S
         )
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return ""
     return done.stdout

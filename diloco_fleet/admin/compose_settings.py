@@ -1,7 +1,5 @@
 """Refuses the variables of a Compose fleet's settings file that would have no effect."""
 
-from __future__ import annotations
-
 import difflib
 from collections.abc import Mapping
 from typing import Final

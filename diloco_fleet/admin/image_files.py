@@ -1,12 +1,12 @@
 """Chooses the files of a user's project that belong in its image."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Final, NamedTuple
+
+from decoupled_diloco import presence
 
 _CODE: Final = frozenset({".py", ".sh", ".c", ".cc", ".cpp", ".cu", ".cuh", ".h", ".jinja"})
 _SETTINGS: Final = frozenset({".yaml", ".yml", ".toml", ".json"})
@@ -56,7 +56,7 @@ def choose_files(words: Iterable[str]) -> ImageFiles:
         is_configuration = any(map(_CONFIGURATION.fullmatch, Path(folder).parts))
         for path in (Path(folder, x) for x in names if x.isprintable()):
             is_wanted = is_configuration or path in named or _CONFIGURATION.fullmatch(path.stem)
-            is_settings = path.suffix in _SETTINGS and is_wanted and path.is_file()
+            is_settings = path.suffix in _SETTINGS and is_wanted and presence.is_file(path)
             if path.suffix in _CODE:
                 lines.add(f"!{Path(_escaped(path.parent), f'*{path.suffix}')}")
             elif is_settings and _holds_secret(path):

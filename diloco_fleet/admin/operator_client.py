@@ -1,12 +1,10 @@
 """Sends operator requests to a running fleet."""
 
-from __future__ import annotations
-
 import time
 import uuid
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, contextmanager, suppress
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 import grpc
 
@@ -29,8 +27,6 @@ _SHORTEST_DEADLINE_S: Final = 1.0
 _REPORTED_WAIT_S: Final = 1.0
 """Shorter waits are a normal part of a round and are not reported."""
 _NO_SUCH: Final = frozenset({Reason.UNKNOWN_LEARNER, Reason.UNKNOWN_FRAGMENT})
-
-M = TypeVar("M")
 
 
 @contextmanager
@@ -176,7 +172,7 @@ class OperatorClient:
         )
         return str(self._ask_until(self._stub.TakeSnapshot, request, waiting, too_late).snapshot_id)
 
-    def _ask_until(
+    def _ask_until[M](
         self, call: Callable[..., M], request: object, waiting: CommandWait, too_late: str
     ) -> M:
         """Repeats a request until it is answered or the wait is over."""
@@ -186,7 +182,9 @@ class OperatorClient:
             except _NotYetError:
                 waiting.report_progress(too_late)
 
-    def _ask(self, call: Callable[..., M], request: object, deadline_s: float = _DEADLINE_S) -> M:
+    def _ask[M](
+        self, call: Callable[..., M], request: object, deadline_s: float = _DEADLINE_S
+    ) -> M:
         try:
             return call(request, timeout=deadline_s)
         except grpc.RpcError as error:

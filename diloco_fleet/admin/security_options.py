@@ -1,7 +1,5 @@
 """Reads a command's connection security from its flags, or else from the environment."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
@@ -9,6 +7,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, Final
 
+from decoupled_diloco import presence
 from decoupled_diloco.config.fields import settings_of
 from decoupled_diloco.config.loading import ENV_PREFIX, click_options, load_settings
 from decoupled_diloco.errors import Reason, UsageError
@@ -61,4 +60,4 @@ def or_operator(given: Security, fetch: Callable[[Path], None]) -> Iterator[Secu
         folder = Path(name)
         fetch(folder)
         cert, key, ca = (folder / file for file in ("tls.crt", "tls.key", "ca.crt"))
-        yield Security(cert=cert, key=key, ca=ca) if key.exists() else given
+        yield Security(cert=cert, key=key, ca=ca) if presence.exists(key) else given

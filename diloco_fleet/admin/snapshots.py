@@ -1,7 +1,5 @@
 """Requests snapshots from the leader and waits for them."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Fetches the synchronizers' status, once or every second in the background."""
 
-from __future__ import annotations
-
 import math
 import threading
 import time

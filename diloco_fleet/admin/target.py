@@ -1,7 +1,5 @@
 """Finds the run that a command names: by its name, folder, address or cluster."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Callable, Iterator, Mapping
@@ -9,7 +7,7 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager, nullco
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import click
 
@@ -31,8 +29,6 @@ from diloco_fleet.run_files import (
     is_running,
     read_fleet,
 )
-
-F = TypeVar("F", bound=Callable[..., Any])
 
 _STORE: Final = Path("store")
 
@@ -89,7 +85,7 @@ def arguments_for(place: Place) -> list[str]:
     return [*(f"--context={x}" for x in place.contexts), f"--namespace={place.namespace}"]
 
 
-def fleet_flags(command: F) -> F:
+def fleet_flags[F: Callable[..., Any]](command: F) -> F:
     """Adds the options that say what kind of name a run has, and that secure the connection."""
     options = (
         click.option("--run-dir", type=click.Path(path_type=Path), help="RUN as a folder"),
@@ -103,7 +99,7 @@ def fleet_flags(command: F) -> F:
     return command
 
 
-def fleet_options(command: F) -> F:
+def fleet_options[F: Callable[..., Any]](command: F) -> F:
     """Adds the argument RUN and the `fleet_flags`."""
     return click.argument("run", required=False)(fleet_flags(command))
 

@@ -4,8 +4,6 @@ The phases are ``steadying`` until every learner contributes and a standby is in
 for the scenario's duration, ``settling`` until the fleet has recovered, and ``over``.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field

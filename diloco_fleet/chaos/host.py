@@ -1,7 +1,5 @@
 """The container engine's host: signals container processes and runs network tools."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

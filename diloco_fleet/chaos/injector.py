@@ -1,7 +1,5 @@
 """The interface through which a scenario observes a fleet and injects and heals faults."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from contextlib import ExitStack
 from typing import ClassVar, Self

@@ -1,7 +1,5 @@
 """Computes a scenario's figures, checks its hypothesis and bounds, and gives a verdict. Pure."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, replace

@@ -4,8 +4,6 @@ Learners become ``learner-0``, ``learner-1`` and so on, regardless of their ids 
 Synchronizers and relays are numbered in the same way, and shards are named as in ``diloco run``.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace

@@ -6,8 +6,6 @@ As a program, this waits for the end of its input and then resumes the process w
 argument. It therefore imports only the standard library.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import signal

@@ -6,8 +6,6 @@ between, `Record.watch` times the stall. Afterwards it waits for merging to resu
 that the baseline had to be back.
 """
 
-from __future__ import annotations
-
 from collections.abc import Set
 from dataclasses import dataclass, field
 from typing import Final

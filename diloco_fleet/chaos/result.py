@@ -1,7 +1,5 @@
 """Formats a scenario's result as JSON, Markdown and terminal output."""
 
-from __future__ import annotations
-
 import json
 import math
 from dataclasses import asdict, dataclass

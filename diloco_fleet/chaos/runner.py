@@ -1,7 +1,5 @@
 """Runs a scenario: samples the fleet, injects faults, always heals them, and judges the run."""
 
-from __future__ import annotations
-
 import errno
 import hashlib
 import socket

@@ -1,7 +1,5 @@
 """Samples of a fleet's state, and the progress between them. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 

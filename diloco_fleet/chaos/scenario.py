@@ -1,7 +1,5 @@
 """The definition of a scenario: its hypothesis, faults, bounds and duration. Pure values."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Mapping

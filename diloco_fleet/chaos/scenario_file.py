@@ -18,14 +18,12 @@
     duration_s = 30
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import fields
 from importlib import resources
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from decoupled_diloco.config import spellings
 from decoupled_diloco.config.loading import refuse_unknown
@@ -42,7 +40,6 @@ from diloco_fleet.chaos.scenario import (
     Scenario,
 )
 
-T = TypeVar("T")
 Table = dict[str, Any]
 
 ON_FILES: Final = ("damaged-file", "hung-snapshots", "hung-disk")
@@ -162,7 +159,7 @@ def _merged(base: Mapping[str, Any], changes: Mapping[str, Any]) -> Table:
     return merged
 
 
-def _build(cls: type[T], table: Mapping[str, Any], where: str) -> T:
+def _build[T](cls: type[T], table: Mapping[str, Any], where: str) -> T:
     """Builds a dataclass from a table. Errors name their location in the file."""
     for key in _CHOICES.keys() & table.keys():
         refuse_unknown([str(table[key])], _CHOICES[key], where, key)

@@ -1,7 +1,5 @@
 """Draws a schedule from a scenario and a seed, identically for every run and injector. Pure."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass
 

@@ -15,8 +15,6 @@
 Roles are ``learner``, ``synchronizer``, ``shard`` and ``relay``.
 """
 
-from __future__ import annotations
-
 import difflib
 import re
 from collections.abc import Collection, Sequence

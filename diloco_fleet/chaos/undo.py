@@ -5,8 +5,6 @@ An injector calls `Undo.add` before each change, so that a change which fails ha
 An action that fails stays registered, and the next call tries it again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from decoupled_diloco.errors import DilocoError, Reason

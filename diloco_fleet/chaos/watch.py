@@ -3,14 +3,12 @@
 Each synchronizer has its own thread, so a frozen one does not delay polling the others.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Mapping
 from contextlib import closing, suppress
 from dataclasses import replace
-from typing import Final, TypeVar
+from typing import Final
 
 import grpc
 
@@ -25,8 +23,6 @@ LOOK_S: Final = 0.25
 """Time between two polls."""
 
 _END_S: Final = 10.0
-
-T = TypeVar("T")
 
 
 class Watch:
@@ -69,7 +65,7 @@ class Watch:
         with self._lock:
             return {n: seen for n, (at_s, seen) in self._answers.items() if now - at_s <= STALE_S}
 
-    def ask(self, question: Callable[[types_pb2.RunSettings], T]) -> T | None:
+    def ask[T](self, question: Callable[[types_pb2.RunSettings], T]) -> T | None:
         """Asks about the settings of the run. Returns None if no synchronizer answers."""
         client = StatusClient(",".join(self._addresses.values()), self._security)
         with closing(client), suppress(DilocoError):

@@ -1,14 +1,12 @@
 """``diloco certs``: certificates and tokens for the processes of a fleet."""
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Callable
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import click
 
@@ -24,8 +22,6 @@ from diloco_fleet.admin.certificates import (
     hub_secrets,
 )
 
-F = TypeVar("F", bound=Callable[..., Any])
-
 _MOST_LEARNERS: Final = 10_000
 
 
@@ -39,7 +35,7 @@ _run_option: Final = click.option(
 )
 
 
-def _folder_options(function: F) -> F:
+def _folder_options[F: Callable[..., Any]](function: F) -> F:
     keep = click.option("--keep", is_flag=True, help="keep existing files that are still valid")
     overwrite = click.option("--overwrite", is_flag=True, help="replace existing files")
     return _dir_option(keep(overwrite(function)))
@@ -60,7 +56,9 @@ class _Days(click.FloatRange):
         return days
 
 
-def days_option(default: float, most: float | None = None) -> Callable[[F], F]:
+def days_option[F: Callable[..., Any]](
+    default: float, most: float | None = None
+) -> Callable[[F], F]:
     """Returns the option ``--days``. Without a limit, the authority's validity is the limit."""
     return click.option(
         "--days", type=_Days(min=0.0, min_open=True, max=most), default=default, show_default=True,

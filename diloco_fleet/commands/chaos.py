@@ -1,7 +1,5 @@
 """``diloco chaos``: injects faults into a fleet, checks invariants and gives a verdict."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys
@@ -15,11 +13,11 @@ from typing import Final
 
 import click
 
+from decoupled_diloco import presence
 from decoupled_diloco.config.flags import ADDRESSES, INTEGER
 from decoupled_diloco.errors import EXIT_OK, EXIT_TERMINATED, DilocoError, Reason, UsageError
 from decoupled_diloco.files import storage_errors
 from decoupled_diloco.security.credentials import Security
-from decoupled_diloco.storage import presence
 from diloco_fleet.admin import compose
 from diloco_fleet.admin.kubernetes.cluster import NAMESPACE, Cluster, open_cluster
 from diloco_fleet.admin.kubernetes.hub import copy_operator

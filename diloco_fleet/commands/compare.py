@@ -1,13 +1,12 @@
 """``diloco compare``: draws the losses of several runs, and lists how their settings differ."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
 import click
 
+from decoupled_diloco import presence
 from decoupled_diloco.text import printable
 from diloco_fleet.admin.security_options import security_options
 from diloco_fleet.admin.target import RUN_HELP, Clusters, find_place, namespace_option
@@ -56,7 +55,7 @@ def command(runs: tuple[str, ...], out: Path, **flags: object) -> None:
 
 def _read(run: str, flags: Mapping[str, object]) -> comparison.Compared:
     place = find_place({"run": run})
-    if isinstance(place, Path) and place.is_file():
+    if isinstance(place, Path) and presence.is_file(place):
         return comparison.of_lone_script(run, place)
     if isinstance(place, Clusters):  # The namespace says nothing about the other runs.
         place = find_place({**flags, "run": run})

@@ -1,7 +1,5 @@
 """``diloco down``: stops the fleet in every cluster of a project, and keeps the run."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """``diloco drain``: asks one learner of a running fleet to leave."""
 
-from __future__ import annotations
-
 import click
 
 from diloco_fleet.admin.operator_client import open_operator

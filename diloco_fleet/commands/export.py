@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
+from decoupled_diloco import presence
 from decoupled_diloco.config.flags import SecondsRange
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.storage import objects
@@ -55,7 +56,10 @@ def _describe_shipped_model(source: Path) -> dict[str, bytes]:
     # The source is the run directory, its store/, its snapshots/ or one of those snapshots.
     source = source.resolve()
     runs = map(RunFiles, (source, *source.parents[:2]))
-    run = next((x for x in runs if x.trainer.is_file() and (x.data / INFO_FILE).is_file()), None)
+    run = next(
+        (x for x in runs if presence.is_file(x.trainer) and presence.is_file(x.data / INFO_FILE)),
+        None,
+    )
     if run is None or (info := read_info(run.data)).images:
         return {}
     trainer = TrainSettings.from_mapping(read_object(run.trainer))

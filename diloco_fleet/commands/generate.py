@@ -1,11 +1,10 @@
 """``diloco generate``: samples text from a run's model."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import click
 
+from decoupled_diloco import presence
 from decoupled_diloco.config.flags import INTEGER
 from decoupled_diloco.errors import Reason, UsageError
 from diloco_fleet.local.settings import stored_fleet
@@ -55,7 +54,7 @@ def command(
     if model is None:
         files = RunFiles(folder_of(run)) if run else find_run(RUNS_FOLDER, running=False)
         model = files.model
-        if files.config.is_file() and stored_fleet(files.config).command:
+        if presence.is_file(files.config) and stored_fleet(files.config).command:
             raise UsageError(
                 Reason.CONFIG_CONFLICT,
                 f"{files.root} trained your own script's model, which only that script can run; "

@@ -1,7 +1,5 @@
 """Imports large libraries without the cost of the garbage collector."""
 
-from __future__ import annotations
-
 import gc
 import sys
 from collections.abc import Iterator

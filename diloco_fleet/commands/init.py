@@ -1,7 +1,5 @@
 """``diloco init``: fills in the files of ``diloco_fleet/templates`` for a user's script."""
 
-from __future__ import annotations
-
 import importlib.metadata
 import json
 import os
@@ -14,6 +12,7 @@ from urllib.parse import unquote, urlsplit
 
 import click
 
+from decoupled_diloco import presence
 from decoupled_diloco.config.fields import parse_value, settings_of, toml_value
 from decoupled_diloco.config.spellings import TOKENS
 from decoupled_diloco.errors import Reason, UsageError
@@ -193,7 +192,7 @@ def _in_project(script: Path) -> str:
 
 def _installed_from() -> Path:
     """Returns the source tree that runs, or else the folder that pip has recorded."""
-    if (_PACKAGE.parent / _COMPOSE_FILE).is_file():
+    if presence.is_file(_PACKAGE.parent / _COMPOSE_FILE):
         return _PACKAGE.parent
     record = importlib.metadata.distribution("decoupled-diloco").read_text("direct_url.json")
     url = urlsplit(json.loads(record)["url"] if record else "")
@@ -201,7 +200,7 @@ def _installed_from() -> Path:
 
 
 def _checked(clone: Path) -> Path:
-    if not (clone / _COMPOSE_FILE).is_file():
+    if not presence.is_file(clone / _COMPOSE_FILE):
         raise UsageError(
             Reason.CONFIG_INVALID,
             f"{clone} is not a clone of this project, which has the Compose files and the chart; "

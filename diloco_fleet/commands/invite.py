@@ -1,11 +1,9 @@
 """``diloco invite``: makes and revokes the codes with which sites join a run."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 import grpc
@@ -21,8 +19,6 @@ from diloco_fleet.admin.status import Link, unavailable
 from diloco_fleet.admin.target import RUN_HELP, Target, fleet_options, open_target
 from diloco_fleet.commands.certs import days_option
 from learner_client.config.addresses import read_addresses
-
-T = TypeVar("T")
 
 
 @click.command(epilog=RUN_HELP)
@@ -96,7 +92,7 @@ def _revoke(revoked: str, fleet: Mapping[str, Any]) -> None:
         click.echo(f"warning: {address} did not answer, and will be told when it is back", err=True)
 
 
-def _ask(target: Target, call: Callable[[AuthorityServiceStub], T]) -> T:
+def _ask[T](target: Target, call: Callable[[AuthorityServiceStub], T]) -> T:
     """Returns the first answer of any synchronizer, which need not lead."""
     links = [Link(x, target.security, "operator") for x in read_addresses(target.address)]
     try:

@@ -4,8 +4,6 @@ The launcher, ``diloco-learner train``, gets and renews the certificate, and jud
 command has ended. This command adds what a scheduler would: a folder, an id and restarts.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import re

@@ -1,12 +1,11 @@
 """``diloco prepare``: writes the settings, corpus and key for a fleet that you start yourself."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 
 import click
 
+from decoupled_diloco import presence
 from decoupled_diloco.config.loading import click_options
 from decoupled_diloco.files import make_private_folder, storage_errors, write_file
 from decoupled_diloco.recipes import OF_STORES
@@ -72,7 +71,7 @@ def command(
     if compose:
         check_compose_variables(os.environ)
     files = RunFiles(run_dir.resolve())
-    kept = files.config if files.config.is_file() else None
+    kept = files.config if presence.is_file(files.config) else None
     resolved = resolve(flags, os.environ, config, default_run_id=files.root.name, stored=kept)
     resolved = resolved.leave_open(*OF_STORES)
     with storage_errors(files.root, "creating"):

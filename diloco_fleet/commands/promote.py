@@ -1,7 +1,5 @@
 """``diloco promote``: makes a synchronizer lead that waits for a lost peer or Redis."""
 
-from __future__ import annotations
-
 import sys
 from contextlib import closing
 

@@ -1,7 +1,5 @@
 """``diloco quorum``: shows or sets the minimum quorum of a running fleet."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import click

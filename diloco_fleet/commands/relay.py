@@ -1,7 +1,5 @@
 """``diloco relay``: carries the payloads of one site's learners to and from the hub."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import math

@@ -1,7 +1,5 @@
 """``diloco report``: writes the report of a run, and passes its curves on."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from typing import Final

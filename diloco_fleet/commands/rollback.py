@@ -1,7 +1,5 @@
 """``diloco rollback``: restores the previous version of one fragment in a running fleet."""
 
-from __future__ import annotations
-
 import click
 
 from decoupled_diloco.config.flags import SecondsRange

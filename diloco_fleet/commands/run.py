@@ -1,7 +1,5 @@
 """``diloco run``: starts and supervises a fleet on this machine, then writes its report."""
 
-from __future__ import annotations
-
 import os
 import random
 import shlex
@@ -12,15 +10,16 @@ from contextlib import closing, contextmanager
 from datetime import datetime
 from functools import partial
 from pathlib import Path
-from typing import cast
+from typing import Any, cast
 
 import click
 from rich.console import Console
 
+from decoupled_diloco import presence
 from decoupled_diloco.config.fields import Group, settings_of
 from decoupled_diloco.config.flags import INTEGER
 from decoupled_diloco.config.help import GroupedCommand, GroupedOption
-from decoupled_diloco.config.loading import CommandT, click_options
+from decoupled_diloco.config.loading import click_options
 from decoupled_diloco.errors import EXIT_OK, DilocoError, Reason, UsageError
 from decoupled_diloco.files import make_private_folder, storage_errors
 from decoupled_diloco.recipe_choice import describe_defaults
@@ -99,7 +98,7 @@ _MAIN_OPTIONS = (
 )
 
 
-def _grouped_options(command: CommandT) -> CommandT:
+def _grouped_options[CommandT: Callable[..., Any]](command: CommandT) -> CommandT:
     """Adds a flag for each setting that has a group."""
     for cls in reversed([*SECTIONS.values()]):
         names = [x.name for x in settings_of(cls) if x.group and x.name != "epochs"]  # See below.
@@ -298,7 +297,7 @@ def _begin(
 ) -> Iterator[tuple[RunFiles, Resolved]]:
     """Resolves the settings and creates the run directory; undone if the body fails."""
     run_id = new_run_id(datetime.now(), random.Random())
-    if isinstance(parent, Path) and RunFiles(parent).config.is_file():
+    if isinstance(parent, Path) and presence.is_file(RunFiles(parent).config):
         _keep_command(RunFiles(parent), flags)
         resolved = resolve_branch(flags, config, RunFiles(parent), run_id)
     else:
@@ -481,7 +480,9 @@ def has_ended(files: RunFiles, given: Resolved) -> bool:
             and given.run.value.epochs == read_values(files.config, "run").get("epochs")
             and given.command == stored_fleet(files.config).command
         )
-    return is_complete(files, given.run.value) and (bool(given.command) or files.model.is_dir())
+    return is_complete(files, given.run.value) and (
+        bool(given.command) or presence.is_dir(files.model)
+    )
 
 
 def _nothing_to_resume(files: RunFiles, given: Resolved) -> int:
@@ -493,7 +494,7 @@ def _nothing_to_resume(files: RunFiles, given: Resolved) -> int:
         f"{further}, --snapshot restores an earlier state, and a new --name without --resume "
         "begins a new run"
     )
-    if not files.report.is_file():
+    if not presence.is_file(files.report):
         finish(files, open_screen(Console(), click.echo), "complete")
     return EXIT_OK
 

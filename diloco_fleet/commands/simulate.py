@@ -1,7 +1,5 @@
 """``diloco simulate``: a fleet of any size in virtual time."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os
@@ -14,6 +12,7 @@ from typing import Final, get_args
 import click
 from rich.console import Console
 
+from decoupled_diloco import presence
 from decoupled_diloco.config.fields import with_unit
 from decoupled_diloco.config.spellings import TIME
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
@@ -96,7 +95,7 @@ def _check_target(path: Path) -> None:
             f"{path} cannot be written: {path.parent} is not a writable folder; create it, or "
             "give another path",
         )
-    elif path.is_file() and _is_recorded(path):
+    elif presence.is_file(path) and _is_recorded(path):
         why = "that would overwrite the tape of a real run; give another file"
     else:
         return

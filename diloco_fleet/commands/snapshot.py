@@ -1,11 +1,10 @@
 """``diloco snapshot``: takes a snapshot of a running fleet, or lists or deletes those of a run."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import click
 
+from decoupled_diloco import presence
 from decoupled_diloco.config.flags import SecondsRange
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.storage.snapshots import SnapshotName
@@ -77,4 +76,8 @@ def _find_snapshots(where: list[str], fleet: dict[str, object]) -> Path | Url:
             Reason.CONFIG_CONFLICT,
             "this reads files: give the run's name or folder, or the snapshots' PATH or URL",
         )
-    return snapshots_in(place) if RunFiles(place).config.exists() else RunFiles(place).snapshots
+    return (
+        snapshots_in(place)
+        if presence.exists(RunFiles(place).config)
+        else RunFiles(place).snapshots
+    )

@@ -1,7 +1,5 @@
 """``diloco status``: shows the current state of a run."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import time

@@ -1,7 +1,5 @@
 """``diloco tape``: shows, verifies and summarizes the tape of a run."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 from pathlib import Path

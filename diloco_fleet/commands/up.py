@@ -9,13 +9,11 @@ values. Otherwise all get the new values alone.
 This machine stores nothing. After an interrupted trial, ``previous`` still has the old values.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
@@ -27,10 +25,8 @@ from diloco_fleet.admin.kubernetes.project import FILE, open_releases
 from diloco_fleet.admin.kubernetes.release import Release
 from diloco_fleet.admin.kubernetes.waiting import Waiter, first_job, is_training
 
-F = TypeVar("F", bound=Callable[..., Any])
 
-
-def project_options(function: F) -> F:
+def project_options[F: Callable[..., Any]](function: F) -> F:
     """Adds the options that `diloco up` and `diloco down` share."""
     file = click.option(
         "--file", type=click.Path(path_type=Path), default=FILE, show_default=True,
@@ -102,7 +98,7 @@ def _try_upgrade(releases: Sequence[Release], waiter: Waiter) -> None:
             _apply(release, hub, waiter, previous=old)
             if (job := first_job(release.cluster)) not in {before, ""}:
                 waiter.until_first_step(release.cluster, job, hub.cluster)
-    except (DilocoError, KeyboardInterrupt):
+    except DilocoError, KeyboardInterrupt:
         for release in reversed(tried):
             try:
                 release.restore(running[release])

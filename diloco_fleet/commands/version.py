@@ -1,7 +1,5 @@
 """``diloco version``: prints the versions of the project and its main dependencies."""
 
-from __future__ import annotations
-
 import importlib.metadata
 import platform
 

@@ -3,8 +3,6 @@
 Those up to release 0.4.0 have no account of work, so a report of them shows none.
 """
 
-from __future__ import annotations
-
 from decoupled_diloco.values.versions import DigestKind
 
 

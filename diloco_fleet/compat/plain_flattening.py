@@ -4,8 +4,6 @@ They had a matrix product of their own, with a fixed order of operations. Every 
 decides some last bit: do not tidy the arithmetic.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from functools import cache

@@ -4,8 +4,6 @@ That release merged with PyTorch, and did not round the merged gradient. Every o
 the size of every portion, decides some last bit: do not tidy the arithmetic.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """The doctor's RPCs. None of them changes a synchronizer's state."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import queue

@@ -1,7 +1,5 @@
 """Checks addresses, TLS credentials and versions."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -93,7 +91,7 @@ def explain(client: Client, error: DilocoError, *, expected: str) -> Finding:
     # gRPC reports all of the following as UNAVAILABLE.
     try:
         socket.create_connection(address, TIMEOUT_S).close()
-    except (socket.gaierror, UnicodeError):
+    except socket.gaierror, UnicodeError:
         what = "the name does not resolve"
         remedy = "check its spelling, and this machine's DNS"
     except ConnectionRefusedError:

@@ -1,7 +1,5 @@
 """Checks that the nodes of an island form one group, and how fast and by which way they talk."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os
@@ -72,7 +70,7 @@ class Meeting:
         else:
             _wait_for_port(nodes.address, wait_s)
         try:
-            self._store = _open_store(self.address, options)
+            self._store = TCPStore(self.address.host, self.address.port, **options)
         except dist.DistError as error:
             raise _unavailable(f"what listens at {self.address} is not node 0") from error
 
@@ -124,13 +122,6 @@ class Meeting:
 def named(indices: list[int]) -> str:
     """Returns words such as ``node 1`` or ``nodes 1, 2``."""
     return f"node{'s' * (len(indices) > 1)} {', '.join(map(str, indices))}"
-
-
-def _open_store(address: Address, options: dict[str, Any]) -> TCPStore:
-    try:
-        return TCPStore(address.host, address.port, **options)
-    except NotImplementedError:  # In PyTorch 2.6, only the older server takes an open socket.
-        return TCPStore(address.host, address.port, use_libuv=False, **options)
 
 
 def _listen(address: Address) -> socket.socket:

@@ -1,7 +1,5 @@
 """Checks this machine's memory, disk and open files against the needs of a process."""
 
-from __future__ import annotations
-
 import math
 import shutil
 import tempfile

@@ -1,7 +1,5 @@
 """Checks that this machine has the fleet's data and model layout."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Collection
 from pathlib import Path

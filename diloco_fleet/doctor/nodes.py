@@ -1,7 +1,5 @@
 """Reads this node's rank in an island from the variables of torchrun and Slurm."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final

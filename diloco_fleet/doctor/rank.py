@@ -3,8 +3,6 @@
 Its only argument is a `Slot` as JSON. It prints its seconds per all-reduce, or why it failed.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """Reads from NCCL's log which network it uses, and checks what RDMA needs of this node."""
 
-from __future__ import annotations
-
 import ctypes
 import re
 import resource

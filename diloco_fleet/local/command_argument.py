@@ -1,7 +1,5 @@
 """Arguments that click does not parse: a trailing ``-- COMMAND``, and several files per flag."""
 
-from __future__ import annotations
-
 import shlex
 from typing import Final
 

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
+from decoupled_diloco import presence
 from decoupled_diloco.config.fields import toml_value
-from decoupled_diloco.config.loading import CommandT, as_written, click_options
+from decoupled_diloco.config.loading import as_written, click_options
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.text import without_credentials
 from diloco_fleet.local.settings import FleetSettings, Resolved, read_values, stored_fleet
@@ -26,7 +27,7 @@ _OF_FLEET: Final = ("data", *READING)
 CORPUS_FLAGS: Final = (*_OF_TRAINER, *_OF_FLEET)
 
 
-def corpus_options(command: CommandT) -> CommandT:
+def corpus_options[CommandT: Callable[..., Any]](command: CommandT) -> CommandT:
     """Adds an option for each of `CORPUS_FLAGS`."""
     command = click_options(FleetSettings, include=_OF_FLEET)(command)
     return click_options(TrainSettings, include=_OF_TRAINER)(command)
@@ -58,7 +59,7 @@ def as_prepared(resolved: Resolved, stored: Path, info: CorpusInfo) -> Resolved:
     """
     used: dict[tuple[str, str], object] = {}
     sources = tuple(map(without_credentials, resolved.fleet.value.data))
-    if stored.is_file():
+    if presence.is_file(stored):
         fleet = stored_fleet(stored)
         used = {("fleet", name): getattr(fleet, name) for name in _OF_FLEET}
         trainer = read_values(stored, "trainer")

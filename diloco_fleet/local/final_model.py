@@ -6,11 +6,10 @@ It marks the folders that hold any other model as not final, and tells the user 
 model is. A learner cannot decide this itself, because the run may go on after it has left.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 
+from decoupled_diloco import presence
 from decoupled_diloco.telemetry.records import Round
 from diloco_fleet.run_files import RunFiles
 from learner_client.services.saved_model import (
@@ -31,7 +30,7 @@ def name_final_model(files: RunFiles, last: Round) -> list[str]:
     final: list[str] = []
     others: list[str] = []
     for folder, model in sorted(owners.items()):
-        if (path := Path(folder)).is_dir():
+        if presence.is_dir(path := Path(folder)):
             model.mark(path)
             if model.finality is Finality.FINAL:
                 final.append(_shortened(path))

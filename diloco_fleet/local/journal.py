@@ -1,7 +1,5 @@
 """The supervisor's journal, ``metrics/fleet.jsonl``, and its messages to the user."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from pathlib import Path

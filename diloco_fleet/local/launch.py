@@ -6,8 +6,6 @@ a separate program because a parent with threads cannot safely run code between 
 systems other than Linux, it only executes the program.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

@@ -1,14 +1,12 @@
 """Keeps a lost terminal, a full disk or a stalled pipe from stopping the supervisor."""
 
-from __future__ import annotations
-
 import io
 import os
 import sys
-from collections.abc import Iterator
+from collections.abc import Buffer, Iterator
 from contextlib import ExitStack, contextmanager, redirect_stderr, redirect_stdout
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 from decoupled_diloco.spool import Spool, write_all
 
@@ -34,9 +32,9 @@ class _LossyWriter(io.RawIOBase):
     def writable(self) -> bool:
         return True
 
-    def write(self, data: Any) -> int:  # noqa: ANN401 - Python 3.11 has no type for buffers
+    def write(self, data: Buffer) -> int:
         self._spool.submit(partial(write_all, self._descriptor, bytes(data)))
-        return len(data)
+        return memoryview(data).nbytes
 
     def close(self) -> None:
         if not self.closed:
@@ -51,7 +49,7 @@ def lossy_output() -> Iterator[None]:
         for stream, redirect in ((sys.stdout, redirect_stdout), (sys.stderr, redirect_stderr)):
             try:
                 writer = _LossyWriter(stream.fileno())
-            except (AttributeError, ValueError):  # The stream is closed, or is not a file.
+            except AttributeError, ValueError:  # The stream is closed, or is not a file.
                 continue
             text = io.TextIOWrapper(writer, stream.encoding, "replace", line_buffering=True)
             stack.enter_context(redirect(stack.enter_context(text)))

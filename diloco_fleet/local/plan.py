@@ -1,7 +1,5 @@
 """Plans the command, environment, ports and devices of every process of ``diloco run``."""
 
-from __future__ import annotations
-
 import dataclasses
 import os
 import random
@@ -14,6 +12,7 @@ from dataclasses import dataclass, field
 from itertools import islice
 from typing import Final
 
+from decoupled_diloco import presence
 from decoupled_diloco.config.fields import settings_of
 from decoupled_diloco.config.loading import ENV_PREFIX
 from decoupled_diloco.errors import Reason, UsageError
@@ -404,7 +403,7 @@ def make_plan(
 
 def _check_stores(files: RunFiles, *, standby: bool) -> None:
     second = files.store_of(1)
-    if not standby and second.exists():
+    if not standby and presence.exists(second):
         raise UsageError(
             Reason.CONFIG_CONFLICT,
             f"standby is off, but this run had one whose store {second.name} may hold the newest "

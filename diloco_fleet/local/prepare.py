@@ -1,7 +1,5 @@
 """Prepares a run directory: settings, corpus, folders."""
 
-from __future__ import annotations
-
 import dataclasses
 import shutil
 import time
@@ -14,9 +12,9 @@ from rich import progress
 from rich.console import Console
 from rich.filesize import decimal
 
+from decoupled_diloco import presence
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.files import make_private_folder, storage_errors, write_file
-from decoupled_diloco.storage import presence
 from decoupled_diloco.text import printable
 from diloco_fleet.local.corpus_options import READING, as_prepared
 from diloco_fleet.local.settings import Resolved, begun_in

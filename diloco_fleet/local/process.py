@@ -1,7 +1,5 @@
 """One supervised process: starting it, interpreting its exit and restarting it."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

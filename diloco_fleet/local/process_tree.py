@@ -8,8 +8,6 @@ own. This process is a Linux subreaper instead, so orphaned descendants become i
 SIGTERM is forwarded to the program. ``KILL_TREE`` and the death of the parent kill the whole tree.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import resource

@@ -1,16 +1,15 @@
 """Restores or branches from a snapshot. The learners find their checkpoints themselves."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, Final
 
+from decoupled_diloco import presence
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.recipes import recipe_of_branch
-from decoupled_diloco.storage import objects, presence
+from decoupled_diloco.storage import objects
 from decoupled_diloco.storage.run_identity import new_uid, uid_at
 from decoupled_diloco.storage.snapshots import part_name
 from decoupled_diloco.values.urls import Url

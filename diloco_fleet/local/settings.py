@@ -4,8 +4,6 @@
 applies only to the processes on this machine.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import shlex

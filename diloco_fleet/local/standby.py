@@ -4,8 +4,6 @@ This Redis does not persist its data. The round records hold the same informatio
 Redis is safe. A Redis restored from an old file could list a stale standby as in sync.
 """
 
-from __future__ import annotations
-
 import os
 import secrets
 import shutil
@@ -14,9 +12,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from decoupled_diloco import presence
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.files import make_private_folder, storage_errors, write_file
-from decoupled_diloco.storage import presence
 from diloco_fleet.local.process import ProcessSpec
 from diloco_fleet.run_files import RunFiles
 

@@ -5,8 +5,6 @@ A run is ``running`` and then either ``finishing`` (the last global step is comm
 A stage is polled until it is over. Most are a `Stage`, which waits for processes with timeouts.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import signal

@@ -1,7 +1,5 @@
 """A user's command as the learner of a local fleet: its checks, GPUs and environment."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex
@@ -12,6 +10,7 @@ from itertools import takewhile
 from pathlib import Path
 from typing import Final
 
+from decoupled_diloco import presence
 from decoupled_diloco.config.loading import ENV_PREFIX
 from decoupled_diloco.config.names import NAMES
 from decoupled_diloco.errors import Reason, UsageError
@@ -73,7 +72,7 @@ def check_command(fleet: FleetSettings, environ: Mapping[str, str]) -> None:
     """
     program = fleet.command[0]
     directory = fleet.directory or Path()
-    if not directory.is_dir():
+    if not presence.is_dir(directory):
         raise UsageError(
             Reason.CONFIG_INVALID,
             f"the command's working directory {directory} does not exist; repeat the command "

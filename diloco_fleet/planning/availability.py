@@ -1,7 +1,5 @@
 """Goodput and uptime (paper section 3.3, Table 1)."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

@@ -4,8 +4,6 @@ These are models and run none of this project's training code. Each planned lear
 datacenter in a ring. Learner crashes, scavenging and hub faults are not modelled.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import itertools
 import math

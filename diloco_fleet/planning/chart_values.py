@@ -1,7 +1,5 @@
 """Turns the sizes of a plan into values for the Helm chart in k8s/chart."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from typing import Any, Final

@@ -3,19 +3,15 @@
 Callbacks run in order of time, and within one instant in order of rank.
 """
 
-from __future__ import annotations
-
 import bisect
 import heapq
 import operator
 import random
 from collections.abc import Callable
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from diloco_fleet.planning.model import FleetModel
 from diloco_fleet.planning.timeline import on_grid
-
-T = TypeVar("T")
 
 TIMER: Final = -1
 MESSAGE: Final = 0
@@ -43,7 +39,9 @@ class Kernel:
         """Calls back after a delay."""
         self.schedule(self.now + delay, operator.call, what)
 
-    def schedule(self, time: float, what: Callable[[T], None], argument: T, rank: int = 0) -> None:
+    def schedule[T](
+        self, time: float, what: Callable[[T], None], argument: T, rank: int = 0
+    ) -> None:
         """Calls ``what(argument)`` at a time; of one instant lower ranks first. `at` has rank 0."""
         event = (rank, what, argument)
         due = self._due.get(time)
@@ -58,9 +56,7 @@ class Kernel:
     def run(self, until: float, done: Callable[[], bool] | None = None) -> bool:
         """Lets time pass; returns whether ``done`` came true."""
         instants = self._instants
-        while True:  # Python 3.11 never specialises a loop that ends in a condition
-            if not instants or (at := instants[0]) > until:
-                break
+        while instants and (at := instants[0]) <= until:
             self.now = at
             due = self._due[at]
             _, what, argument = due.pop(0)

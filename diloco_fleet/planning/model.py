@@ -1,7 +1,5 @@
 """The hardware and faults of a simulated fleet. `RunSettings` configures the training."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from math import inf
 from typing import Final

@@ -1,16 +1,14 @@
 """The settings that `diloco simulate` and `diloco plan` share."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Collection, Mapping
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import click
 
-from decoupled_diloco.config.loading import CommandT, Loaded, click_options, load_settings
+from decoupled_diloco.config.loading import Loaded, click_options, load_settings
 from decoupled_diloco.recipe_choice import describe_defaults
 from decoupled_diloco.settings import RunSettings
 from diloco_fleet.planning.model import FleetModel
@@ -25,7 +23,9 @@ _OF_RUN: Final = (
 )  # fmt: skip
 
 
-def fleet_options(*, of_run: Collection[str] = ()) -> Callable[[CommandT], CommandT]:
+def fleet_options[CommandT: Callable[..., Any]](
+    *, of_run: Collection[str] = ()
+) -> Callable[[CommandT], CommandT]:
     """Decorates a command with the model's options, those of rounds, and those in ``of_run``."""
     config = click.option(
         "--config", type=click.Path(path_type=Path), help="TOML file with sections [model], [run]"

@@ -4,8 +4,6 @@ Chips are not simulated individually. The minimum of independent exponential tim
 so one draw gives the time at which a learner loses its next slice.
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 import random

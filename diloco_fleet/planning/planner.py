@@ -1,7 +1,5 @@
 """Recommends how to divide chips into learners, and the settings to run them with."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import asdict, dataclass, replace
 from typing import Any, Final

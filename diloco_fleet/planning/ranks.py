@@ -1,7 +1,5 @@
 """Sizes the ranks of a learner, each of which holds and sends a range of every fragment."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """Sizes the sites' links with relays, and with a part of the shards in each, as in the paper."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, replace
 from typing import Final

@@ -1,7 +1,5 @@
 """Sizes a synchronizer and its shards for a model, from the unit costs."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, replace
 from typing import Final

@@ -7,8 +7,6 @@ contributions follow from those times. Every assumption is checked for every rou
 the result with the exact mode.
 """
 
-from __future__ import annotations
-
 import hashlib
 import itertools
 import math

@@ -3,15 +3,13 @@
 A learner never waits for the synchronizer, so its steps are known before any round is simulated.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from array import array
 from collections.abc import Iterable
 from dataclasses import dataclass
 from statistics import NormalDist
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import numpy as np
 from numpy.typing import NDArray
@@ -24,12 +22,11 @@ Integers = NDArray[np.signedinteger[Any]]
 Interval = tuple[float, float]
 """Begin and end, seconds."""
 
-_SecondsT = TypeVar("_SecondsT", float, Floats)
 _GRID_S: Final = 2.0**-26
 _ROUNDING_S: Final = 1e-6
 
 
-def on_grid(seconds: _SecondsT) -> _SecondsT:
+def on_grid[SecondsT: (float, Floats)](seconds: SecondsT) -> SecondsT:
     """Rounds down to 15 ns. Sums of such times are exact, so equal steps are measured as equal."""
     return seconds // _GRID_S * _GRID_S
 

@@ -1,7 +1,5 @@
 """The process of a relay: its port, its thread and its connection to the hub."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import socket

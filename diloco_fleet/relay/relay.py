@@ -1,7 +1,5 @@
 """A relay: stays attached to the leader, and serves the ranges of its site's learners."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
@@ -289,7 +287,7 @@ class Relay:
         """See `RangeHolder`."""
         return self._attached().inbox(shard)
 
-    async def updates(self, wanted: pb.RangeRequest) -> AsyncGenerator[Update | None, None]:
+    async def updates(self, wanted: pb.RangeRequest) -> AsyncGenerator[Update | None]:
         """See `RangeHolder`."""
         session = self._attached()
         planning = asyncio.ensure_future(self._plan(session, wanted))

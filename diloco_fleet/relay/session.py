@@ -1,7 +1,5 @@
 """A relay's end of the control stream to one leader, and its transfers to and from that hub."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
@@ -27,6 +25,7 @@ from synchronizer_server.shards.control_stream import Obeying
 from synchronizer_server.shards.description import read_run
 from synchronizer_server.shards.inbox import Inbox
 from synchronizer_server.shards.session import BEATS_PER_TIMEOUT, not_connected
+from synchronizer_server.tasks import shield
 
 
 class Session(Obeying):
@@ -72,7 +71,7 @@ class Session(Obeying):
 
     # -- the stream -------------------------------------------------------------------------------
 
-    async def messages(self) -> AsyncGenerator[pb.RelayRequest, None]:
+    async def messages(self) -> AsyncGenerator[pb.RelayRequest]:
         """Yields the hello, then results and heartbeats until the session ends."""
         yield pb.RelayRequest(hello=self._hello)
         while not isinstance(response := await self._outbox.get(), Exception):
@@ -83,7 +82,7 @@ class Session(Obeying):
         self._spawn(self._read(commands))
         self._spawn(self._beat())
         try:
-            raise await asyncio.shield(self.ended)
+            raise await shield(self.ended)
         finally:
             self._end(not_connected())
             await asyncio.gather(*self._tasks, return_exceptions=True)

@@ -3,8 +3,6 @@
 The core holds only today's decisions, so it replays only the tapes of its own release.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """The learners of a replay, which execute the script one action at a time."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final, Protocol

@@ -1,7 +1,5 @@
 """Formats tape records as human-readable lines."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from itertools import groupby
 from typing import Final

@@ -1,11 +1,10 @@
 """Finds what the shipped trainer needs to replay a tape: its settings and its corpus."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
+from decoupled_diloco import presence
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from diloco_fleet.replay.script import Follow, Merge, Script
 from diloco_fleet.replay.stats import platform_text
@@ -54,7 +53,7 @@ def setup_for(
     locations = [location for x in map(Path, data) for location in (x, RunFiles(x).data)] or [
         RunFiles(x).data for x in tape.files[0].resolve().parents[:3] if not script.synthetic
     ]
-    folder = next((x for x in locations if (x / INFO_FILE).is_file()), None)
+    folder = next((x for x in locations if presence.is_file(x / INFO_FILE)), None)
     if folder is None:
         folder = scratch / "data"
         write_corpus_for(trainer, data, folder)

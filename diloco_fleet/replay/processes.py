@@ -4,8 +4,6 @@ Commands are sent over a socket pair as JSON plus safetensors. Only `take` and `
 so the learners of a round train in parallel.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import socket
@@ -63,7 +61,7 @@ class _Child:
     def answer(self) -> tuple[list[Any], Tensors]:
         try:
             message, tensors = _receive(self._connection)
-        except (OSError, EOFError):
+        except OSError, EOFError:
             raise DilocoError(
                 Reason.UNAVAILABLE,
                 f"learner process {self._popen.pid} ended with {self._popen.wait()}; a replay "
@@ -174,7 +172,7 @@ def _main() -> None:
         _serve(connection)
     except DilocoError as error:
         _send(connection, ["error", error.reason, error.message])
-    except (EOFError, ConnectionError):
+    except EOFError, ConnectionError:
         pass  # the replay is gone
 
 

@@ -1,7 +1,5 @@
 """Executes a script with the synchronizer's merge code, and checks every round."""
 
-from __future__ import annotations
-
 import itertools
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable

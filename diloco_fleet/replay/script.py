@@ -5,8 +5,6 @@ advances only when a round or another process needs its state. Steps that never 
 not trained.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """Statistics of a tape."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass, field
 

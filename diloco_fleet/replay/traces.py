@@ -1,7 +1,5 @@
 """Reassembles each learner process's trace from its segments on a tape."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import NamedTuple
 

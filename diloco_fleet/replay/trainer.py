@@ -1,7 +1,5 @@
 """The shipped trainer in a replay: its own model, batches, schedule and inner step."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 
 import torch

@@ -1,13 +1,12 @@
 """Reads from a run's files whether it is complete and where it stopped, without a synchronizer."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from pathlib import Path
 
+from decoupled_diloco import presence
 from decoupled_diloco.files import storage_errors
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage.records import list_records
@@ -55,7 +54,7 @@ def find_stop(files: RunFiles) -> Stop | None:
         if (newest := max(records, default=None)) is None:
             return None
         time = newest.path.stat().st_mtime
-    if files.fleet.exists():
+    if presence.exists(files.fleet):
         outcome = last_outcome(files.metrics) or "unknown"
     else:
         outcome = from_hub(read_curves(curve_files(files.root)), "").outcome

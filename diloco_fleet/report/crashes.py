@@ -1,7 +1,5 @@
 """The crashes of a run's processes, with their causes."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from decoupled_diloco.processes import describe_exit

@@ -1,7 +1,5 @@
 """Reads a run's curves from its stores, and turns them into figures, a plot and a file."""
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Iterable, Mapping

@@ -4,8 +4,6 @@ The line of each round lists the merged ranges of the default source. Named sour
 for that, so the leader checks their ranges itself, and journals the sums with its account.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace

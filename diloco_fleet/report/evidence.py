@@ -1,7 +1,5 @@
 """Gathers what is known of a run in one form, from its journals or from what its hub stores."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections import defaultdict
 from collections.abc import Mapping
@@ -10,6 +8,7 @@ from itertools import accumulate
 from pathlib import Path
 from typing import Any, Final
 
+from decoupled_diloco import presence
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.storage.chronicle import Activity, Chronicle
 from decoupled_diloco.telemetry.blocks import StepBlock
@@ -63,7 +62,7 @@ def from_folder(folder: Path) -> Evidence:
         DilocoError: STORE_CORRUPT, STORE_TOO_NEW or STORAGE_FAILED.
     """
     files = RunFiles(folder.resolve())
-    if files.config.is_file():
+    if presence.is_file(files.config):
         return from_run_directory(files)
     if not (paths := curve_files(folder)):
         raise UsageError(

@@ -1,7 +1,5 @@
 """The figures of a run, computed from its metrics alone."""
 
-from __future__ import annotations
-
 import dataclasses
 import math
 from bisect import bisect_left, bisect_right

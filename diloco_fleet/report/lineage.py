@@ -5,13 +5,10 @@ from which the term resumes. Rounds that an earlier term committed beyond that s
 final lineage, whenever they were written.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass
-from typing import TypeVar
 
 import msgspec
 
@@ -20,8 +17,6 @@ from decoupled_diloco.telemetry.records import Applied
 from diloco_fleet.compat.journals import digests_conflict
 from diloco_fleet.report.records import Round, RunMetrics, Step
 from diloco_fleet.run_files import FLEET, is_synchronizer
-
-Rounds = TypeVar("Rounds", Round, RoundBlock)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -79,7 +74,9 @@ def final_blocks(blocks: Iterable[RoundBlock], terms: Sequence[Leadership]) -> l
     return [x.until(limit) for x, limit in _with_limits(blocks, terms) if x.first_step <= limit]
 
 
-def _with_limits(rounds: Iterable[Rounds], terms: Sequence[Leadership]) -> list[tuple[Rounds, int]]:
+def _with_limits[Rounds: (Round, RoundBlock)](
+    rounds: Iterable[Rounds], terms: Sequence[Leadership]
+) -> list[tuple[Rounds, int]]:
     """Returns the rounds in order, each with the highest global step that later ones leave."""
     ordered = sorted(rounds, key=lambda x: x.term)
     later = sorted(terms, key=lambda x: x.term)

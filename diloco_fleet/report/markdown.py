@@ -1,7 +1,5 @@
 """Escapes names and messages, so that Markdown shows them as text."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

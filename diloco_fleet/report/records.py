@@ -1,7 +1,5 @@
 """Reads the metrics of a run: one journal per process."""
 
-from __future__ import annotations
-
 import io
 from collections import deque
 from collections.abc import Iterable, Mapping
@@ -9,7 +7,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -45,7 +43,6 @@ __all__ = [
     "tokens_at_completion",
 ]
 
-T = TypeVar("T")
 
 _SUFFIX: Final = ".jsonl"
 _TAIL_BYTES: Final = 4096
@@ -85,7 +82,7 @@ class RunMetrics:
         names = filter(is_synchronizer, self.marks)
         return [mark for name in names for mark in self.marks_of(name, kind)]
 
-    def accounts(self, part: str, kind: type[T]) -> list[T]:
+    def accounts[T](self, part: str, kind: type[T]) -> list[T]:
         """Returns a part of the leaders' accounts: its last readable value in each term."""
         by_term = {}
         for mark in self.hub_marks("account"):

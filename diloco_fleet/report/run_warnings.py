@@ -1,7 +1,5 @@
 """The warnings of a run: those of every leader, and spikes of the held-out loss after a fault."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterator
 from dataclasses import dataclass, replace

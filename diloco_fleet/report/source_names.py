@@ -1,7 +1,5 @@
 """Names the data sources for people. A script's own loader has only the digest of its samples."""
 
-from __future__ import annotations
-
 from decoupled_diloco.values.data_sources import BY_CONTENTS
 
 

@@ -1,7 +1,5 @@
 """Formats and writes the report of a run as Markdown and JSON."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """Sends a run's curves to TensorBoard and Weights & Biases."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections import defaultdict

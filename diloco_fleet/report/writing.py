@@ -1,13 +1,12 @@
 """Builds the report of a run, and writes it with its plots."""
 
-from __future__ import annotations
-
 import dataclasses
 import shlex
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
+from decoupled_diloco import presence
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.values.curves import Curves
 from diloco_fleet.report.curves import named, write_curves
@@ -94,7 +93,7 @@ def report_on(run: Evidence, naming: Sequence[str] = ()) -> Report:
 
 def _sample(files: RunFiles, trainer: TrainSettings) -> str:
     """Text from the model; empty for a run that has none, and for a vision model."""
-    if not files.model.is_dir() or preset_named(trainer.preset).patches_per_side:
+    if not presence.is_dir(files.model) or preset_named(trainer.preset).patches_per_side:
         return ""
     num_tokens = _SAMPLE_TOKENS_OF_LARGE_MODELS if trainer.architecture else _SAMPLE_TOKENS
     try:

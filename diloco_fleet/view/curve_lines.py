@@ -1,7 +1,5 @@
 """Shows a run's curves in a terminal, one line for each."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Combines what the supervisor and the synchronizers say, for ``diloco run`` and ``status``."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """The learners of a fleet as a table that fits into a terminal."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Renders the live view of a fleet for a terminal."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final

@@ -1,7 +1,5 @@
 """Reads a run for a report or a comparison, from its files or from its leader."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, contextmanager
 from dataclasses import replace
@@ -9,6 +7,7 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
+from decoupled_diloco import presence
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.curves import curves_from
 from decoupled_diloco.v1 import admin_pb2
@@ -46,7 +45,7 @@ def open_run(place: Place, flags: Mapping[str, object]) -> Iterator[RunReader]:
 
 
 def _stored_curves(files: RunFiles) -> tuple[Curves, bool]:
-    has_ended = files.config.is_file() and not is_running(files)
+    has_ended = presence.is_file(files.config) and not is_running(files)
     return read_curves(curve_files(files.root)), has_ended
 
 

@@ -1,7 +1,5 @@
 """Output for the live view: a table that is redrawn, or periodic plain lines."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import Final

@@ -1,7 +1,5 @@
 """Describes the run's warnings for a terminal."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from decoupled_diloco.v1 import admin_pb2

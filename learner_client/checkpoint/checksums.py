@@ -6,8 +6,6 @@ agree. It detects any change of one word, and misses a change of several with a 
 2**-32 at most.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final

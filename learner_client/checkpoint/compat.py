@@ -7,8 +7,6 @@ Two more conversions need the script's model or optimizer, and so happen when a 
 wrapper's prefixes (``compat.prefixes``), and the optimizer states that ``model.compat`` describes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final
 

@@ -5,8 +5,6 @@ restart it must follow the fleet instead. Such a file is kept, and marked as use
 that ``resume_from`` names is deleted after use.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import urllib.parse
@@ -15,8 +13,8 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from decoupled_diloco import presence
 from decoupled_diloco.errors import DilocoError, Reason
-from decoupled_diloco.storage import presence
 from decoupled_diloco.storage.run_identity import uid_at
 from decoupled_diloco.storage.snapshots import USED_SUFFIX, SnapshotName, line_of, part_name
 from decoupled_diloco.values.urls import Url

@@ -1,13 +1,12 @@
 """File operations that work alike on a disk and in object storage. All raise ``DilocoError``."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterable
 from pathlib import Path
 
+from decoupled_diloco import presence
 from decoupled_diloco.files import make_private_folder, storage_errors, write_file
-from decoupled_diloco.storage import objects, presence
+from decoupled_diloco.storage import objects
 from decoupled_diloco.values.urls import Url
 
 Location = Path | Url

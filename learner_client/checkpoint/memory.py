@@ -1,7 +1,5 @@
 """Compares the host copies for a checkpoint with the memory limits of the processes."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from typing import Final, NamedTuple

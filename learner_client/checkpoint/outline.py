@@ -1,7 +1,5 @@
 """Splits a nested state into tensors and a JSON *outline* that refers to them, without pickle."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from typing import Any

@@ -6,8 +6,6 @@ same memory, so it calls `give_way` and frees the copy; the write then fails qui
 step repeats it. At a stop, `save` and `close` write the last checkpoint.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import time

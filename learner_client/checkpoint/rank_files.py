@@ -5,12 +5,10 @@ random id for each checkpoint. The main file holds an index with that id and is 
 checkpoint never mixes files of different steps.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Container, Mapping
 from dataclasses import replace
-from typing import Any, TypedDict, TypeVar
+from typing import Any, TypedDict
 
 import torch
 
@@ -26,8 +24,6 @@ from learner_client.model.inner_state import PREFIX, parameter_of
 from learner_client.model.safetensors_io import NotedTensors, noted, notes_of
 from learner_client.model.sharding import Holders, Shard, Sharding, sharding_of
 from learner_client.model.views import whole_name
-
-T = TypeVar("T")
 
 
 class Index(TypedDict):
@@ -122,7 +118,7 @@ class _Renaming:
         return key if name == key else PREFIX + self._inner.removed(name)
 
 
-def _rekeyed(values: Mapping[str, T], rename: Callable[[str], str]) -> dict[str, T]:
+def _rekeyed[T](values: Mapping[str, T], rename: Callable[[str], str]) -> dict[str, T]:
     return {rename(key): value for key, value in values.items()}
 
 

@@ -21,8 +21,6 @@ whole state before they write any of it. Between steps, `capture` and `outgoing`
 which other threads write or send until `release` frees them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import weakref

@@ -5,8 +5,6 @@ its shards from whole tensors. State that forms no whole tensor, or in which a r
 replicas, is that rank's *own*, and is listed as ``KEY@rank-R/OWN_KEY``.
 """
 
-from __future__ import annotations
-
 import functools
 import logging
 from collections import defaultdict

@@ -5,8 +5,6 @@ saves its range as ``published.P.START`` in its own file. A restore never depend
 the leader replaces whatever is missing or has an unknown digest.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Encodes a learner's state as a flat dict of tensors for safetensors. Nothing is pickled."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator, Mapping
 from dataclasses import asdict, dataclass, field, replace

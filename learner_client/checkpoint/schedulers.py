@@ -1,11 +1,9 @@
 """Reads and sets the internals of learning-rate schedulers, to save them and to drive them."""
 
-from __future__ import annotations
-
 import functools
 import sys
 from collections.abc import Iterable
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import torch
 from torch.optim import Optimizer
@@ -13,12 +11,10 @@ from torch.optim.lr_scheduler import ChainedScheduler, LRScheduler, SequentialLR
 
 from learner_client.private_names import has_names, log_warning
 
-T = TypeVar("T")
-
 _log_once: Final = functools.cache(log_warning)
 
 
-def plain_scheduler(given: T) -> T:
+def plain_scheduler[T](given: T) -> T:
     """Returns the scheduler inside Accelerate's wrapper, and any other object unchanged."""
     wrapper = getattr(sys.modules.get("accelerate.scheduler"), "AcceleratedScheduler", ())
     found: Any = given

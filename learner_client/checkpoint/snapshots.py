@@ -5,8 +5,6 @@ the copy. Only then do the learner's clocks report the snapshot's cut, which the
 waiting for. Until then they report progress, which extends its wait.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

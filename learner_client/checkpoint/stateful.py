@@ -5,8 +5,6 @@ shaped like the model, such as averaged weights, are written with it, because an
 them. `StatefulObjects.restore` loads the rest after the join, before the schedulers first move.
 """
 
-from __future__ import annotations
-
 import contextlib
 import copy
 from collections.abc import Callable, Collection, Mapping, Sequence

@@ -4,8 +4,6 @@ Every report, push and donation carries all unacknowledged entries. An entry the
 lost stream or synchronizer, and never arrives after a message that depends on it.
 """
 
-from __future__ import annotations
-
 import secrets
 import threading
 from collections.abc import Iterable, Mapping

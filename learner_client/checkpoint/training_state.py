@@ -4,8 +4,6 @@ The training thread copies the state between steps. The copy shares no memory wi
 so another thread may write it. Files are safetensors with a digest, never pickles.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os
@@ -228,7 +226,7 @@ def read_label(path: Path | Url) -> Label:
         found = dict(_LABEL.findall(start.decode(errors="replace")))
         origin, global_step = (json.loads(json.loads(found[x])) for x in ("origin", "global_step"))
         return Label(Origin(**origin), int(global_step))
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         return Label(Origin(), 0)
 
 

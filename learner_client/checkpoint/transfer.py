@@ -1,7 +1,5 @@
 """Inner state as a stream of safetensors bytes. Neither end holds a serialized copy."""
 
-from __future__ import annotations
-
 import hashlib
 import itertools
 from collections import deque

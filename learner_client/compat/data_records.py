@@ -9,8 +9,6 @@ far each has been read. Both list the loaders under the key ``marks``.
   Like 0.4.0, it described a loader by a text in its mark, and had no ``details``.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, replace

@@ -4,8 +4,6 @@ Releases up to 0.3.0 removed only the wrapper of DDP. A run that one of them beg
 and its fingerprint. Everything within a learner, and every new checkpoint, has the model's names.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Container, Sequence
 from dataclasses import dataclass, replace
 from typing import Final

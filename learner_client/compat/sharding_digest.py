@@ -3,8 +3,6 @@
 A donor and a recipient may be of different releases, so this hashes the text that 0.8.0 does.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 import xxhash

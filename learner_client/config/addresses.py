@@ -1,7 +1,5 @@
 """Parses synchronizer addresses, both configured ones and those received from peers."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from itertools import islice
 from typing import Final

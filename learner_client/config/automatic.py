@@ -3,8 +3,6 @@
 docs/automatic.md describes each one.
 """
 
-from __future__ import annotations
-
 import difflib
 from collections.abc import Iterable
 from typing import Final

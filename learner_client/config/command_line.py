@@ -1,7 +1,5 @@
 """Reads a command that is given as one line of text."""
 
-from __future__ import annotations
-
 import shlex
 
 from decoupled_diloco.errors import Reason, UsageError

@@ -1,7 +1,5 @@
 """The ``DILOCO_*`` variables through which a launcher gives a script its defaults and its link."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from dataclasses import dataclass

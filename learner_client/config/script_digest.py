@@ -1,7 +1,5 @@
 """Tells one training script from another, so that a changed one cannot pass for the run's."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import hashlib
@@ -11,6 +9,8 @@ import sysconfig
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
+
+from decoupled_diloco import presence
 
 _DIGEST_BYTES: Final = 6
 _CONFIGURATION: Final = (".yaml", ".yml", ".toml", ".json", ".py")
@@ -56,7 +56,7 @@ def _code_digest() -> bytes:
 
 def _read(path: str) -> bytes:
     with contextlib.suppress(OSError, ValueError):
-        if Path(path).is_file():  # A pipe would block, and lose its content.
+        if presence.is_file(Path(path)):  # A pipe would block, and lose its content.
             with open(path, "rb") as file:
                 return file.read(_MAX_FILE_BYTES)
     return b""

@@ -1,7 +1,5 @@
 """Settings of learner and evaluator processes. Run settings come from the synchronizer."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from math import inf

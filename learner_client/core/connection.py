@@ -1,7 +1,5 @@
 """The state machine of a learner's connection to its synchronizer."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final

@@ -5,8 +5,6 @@ its origin. The origin is the later of the last update that overwrote the fragme
 accepted push, so the order in which these become known does not matter.
 """
 
-from __future__ import annotations
-
 from decoupled_diloco.values.frequent import frequent
 
 

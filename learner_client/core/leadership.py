@@ -4,8 +4,6 @@ A learner follows the synchronizer with the highest term that it has seen. A lea
 is partitioned from its peers without knowing it, so the learner never returns to it.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Iterable, Sequence

@@ -1,11 +1,8 @@
 """A learner's bookkeeping: counters, versions, copies, pulls and reports."""
 
-from __future__ import annotations
-
 from collections.abc import Container, Sequence
 from dataclasses import dataclass, replace
 from functools import lru_cache
-from typing import Generic, TypeVar
 
 from decoupled_diloco.errors import Reason
 from decoupled_diloco.values.counts import MOST_STEPS
@@ -15,10 +12,8 @@ from decoupled_diloco.values.versions import Version
 from learner_client.core.counters import Counters, Totals
 from learner_client.core.reports import StepReport, merge_reports
 
-T = TypeVar("T")
 
-
-class PendingUpdates(Generic[T]):
+class PendingUpdates[T]:
     """Updates in order of arrival, at most one per fragment.
 
     An update holds its whole fragment, so a newer one replaces the older one and moves to the

@@ -1,7 +1,5 @@
 """Hashes a process's first batches into its *opening*, by which the leader notices repeats."""
 
-from __future__ import annotations
-
 import hashlib
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Which run and history a saved state belongs to."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 

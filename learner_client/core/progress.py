@@ -1,7 +1,5 @@
 """Measures the progress of long work, so that a timeout runs only while the work is stalled."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar

@@ -5,27 +5,23 @@ shape. Its *pattern* says which name has which of them, and most ranks have the 
 with equal values on every rank share one *column*, so whatever follows from that is computed once.
 """
 
-from __future__ import annotations
-
 import functools
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
-from typing import Any, Generic, TypeVar
-
-V = TypeVar("V", bound=Hashable)
+from typing import Any
 
 Pattern = dict[str, int]
 """The position of each name's value among a rank's distinct values."""
 
 
-def split_row(row: Mapping[str, V]) -> tuple[Pattern, list[V]]:
+def split_row[V: Hashable](row: Mapping[str, V]) -> tuple[Pattern, list[V]]:
     """Returns one rank's pattern and its distinct values."""
     positions: dict[V, int] = {}
     pattern = {name: positions.setdefault(value, len(positions)) for name, value in row.items()}
     return pattern, list(positions)
 
 
-class RankTable(Generic[V]):
+class RankTable[V: Hashable]:
     """The values of all ranks by name. They are JSON values, with tuples for lists and no objects.
 
     Args:
@@ -98,14 +94,14 @@ class RankTable(Generic[V]):
         return groups
 
 
-class Column(Generic[V]):
+class Column[V: Hashable]:
     """A name's value on each rank that has it. It hashes by identity, as a cheap key of a cache."""
 
     def __init__(self, by_rank: dict[int, V]) -> None:
         self.by_rank = by_rank
 
 
-def cells_of(columns: Sequence[Column[V]]) -> list[tuple[int, int, V]]:
+def cells_of[V: Hashable](columns: Sequence[Column[V]]) -> list[tuple[int, int, V]]:
     """Returns the rank, the column's position and the value of each cell, in that order."""
     return sorted(
         (rank, i, x) for i, each in enumerate(columns) for rank, x in each.by_rank.items()

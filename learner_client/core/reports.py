@@ -1,7 +1,5 @@
 """Step reports. Reports that have not been sent yet are merged into one."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from decoupled_diloco.values.data_sources import LeasePlaces

@@ -13,11 +13,8 @@ push, so an update waits for that, and for the round that the push is for. That 
 unless the link is slow.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping
-from typing import Generic, TypeVar
 
 from decoupled_diloco.errors import Reason
 from decoupled_diloco.values.versions import Version
@@ -29,10 +26,8 @@ from learner_client.core.learner_core import (
     Stamp,
 )
 
-T = TypeVar("T")
 
-
-class Retention(Generic[T]):
+class Retention[T]:
     """The pushes since each fragment's last update, and the newest one's copy. Not thread-safe.
 
     Attributes:

@@ -1,7 +1,5 @@
 """Classifies errors as transient or fatal, and computes retry delays."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

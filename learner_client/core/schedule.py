@@ -4,8 +4,6 @@ They differ only in their unit. A script's scheduler and the shipped trainer cou
 Other trainers count the inner steps of a typical learner, of which a global step has H / P.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Mapping
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Tracks which snapshot a learner must capture, from vector clocks alone (paper appendix E.2)."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from decoupled_diloco.values.versions import Version

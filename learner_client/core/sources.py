@@ -1,7 +1,5 @@
 """Decides where a starting learner gets its optimizer state from."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ Only updates bring the fleet's count. Without an estimate, a learner that is cut
 at the rate of its last update, however far past the run's token budget.
 """
 
-from __future__ import annotations
-
 from decoupled_diloco.values.endings import RunProgress
 
 

@@ -1,7 +1,5 @@
 """Decides where a trainer's own count of steps and epochs continues. See docs/integrations.md."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace

@@ -4,8 +4,6 @@ Data that is longer than the run's continues its source if the old part is uncha
 containers are read directly, and any other data set through its loader, if ``batches`` has that.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Final
 

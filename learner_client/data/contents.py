@@ -1,7 +1,5 @@
 """Finds the values in a batch or a sample, and gives each a cheap checksum."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import math

@@ -1,20 +1,16 @@
 """Reads a script's loader, epoch after epoch, for ``learner.batches``."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from decoupled_diloco.errors import Reason, UsageError
-
-T = TypeVar("T")
 
 _MAX_ATTEMPTS: Final = 3
 """The first attempts at a batch may only find the end of an epoch, or the number of the next."""
 
 
-class Cursor(ABC, Generic[T]):
+class Cursor[T](ABC):
     """Tracks how far one call of ``batches`` has read its loader.
 
     Attributes:
@@ -30,10 +26,10 @@ class Cursor(ABC, Generic[T]):
         self.is_closed = False
         self.ended_at: int | None = None
 
-    def check(self) -> None:
+    def check(self) -> None:  # noqa: B027 - optional
         """Raises ``UsageError`` if the call's arguments do not fit the loader."""
 
-    def begin(self) -> None:
+    def begin(self) -> None:  # noqa: B027 - optional
         """Moves to the place at which this process continues, before the first batch."""
 
     @abstractmethod
@@ -49,7 +45,7 @@ class Cursor(ABC, Generic[T]):
         """Releases the loader's iterator, which ends its workers. Idempotent."""
 
 
-class LeasedCursor(Cursor[T]):
+class LeasedCursor[T](Cursor[T]):
     """A cursor whose loader draws leased samples. The leader holds the position, so it has none.
 
     Args:

@@ -16,14 +16,12 @@ In an island, ranks that hold the same data get different positions. If the scri
 rank a part, they all get the same positions, each in its own part.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any, Final, NamedTuple, Protocol, TypeVar
+from typing import Any, Final, NamedTuple, Protocol
 
 import numpy as np
 import torch
@@ -40,8 +38,6 @@ from learner_client.data.loaders.draws import Generators
 from learner_client.data.mixture import Mixture
 from learner_client.data.walker import Walker
 
-T = TypeVar("T")
-
 _HEAD_BATCHES: Final = 4
 _HEAD_INDICES: Final = 64
 _MAX_SHORTER: Final = 8
@@ -54,10 +50,10 @@ _FEW_ITEMS: Final = 64
 class Fleet(Protocol):
     """A rank's access to the leases. Both methods are collectives, and their results are JSON."""
 
-    def on_root(self, work: Callable[[LeasedData], T]) -> T:
+    def on_root[T](self, work: Callable[[LeasedData], T]) -> T:
         """Runs ``work`` on rank 0, and returns its result on all ranks."""
 
-    def share(self, value: T) -> list[T]:
+    def share[T](self, value: T) -> list[T]:
         """Returns the value of each group of ranks that share a batch."""
 
     @property
@@ -196,7 +192,7 @@ class Division:
         self._num_to_drop = self._num_left_over
 
 
-class DividedCursor(LeasedCursor[T]):
+class DividedCursor[T](LeasedCursor[T]):
     """Loads the batches that a `Division` draws."""
 
     def __init__(self, division: Division, is_exhausted: Callable[[], bool]) -> None:
@@ -252,7 +248,7 @@ class Divider:
         self._ends: dict[str, list[int]] = {}
         """By the name of a stream's source, its `Walker.ends`."""
 
-    def open(
+    def open[T](
         self, loader: Iterable[T], shuffle_seed: int | None, *, is_restarting: bool
     ) -> LeasedCursor[T] | None:
         """Returns a cursor over a loader's leased batches; None if the run has no room for it."""

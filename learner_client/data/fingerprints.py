@@ -4,8 +4,6 @@ Only known containers are read. A script's own class might open files or draw ra
 the script does not expect that before its loader starts.
 """
 
-from __future__ import annotations
-
 import bisect
 import hashlib
 import json

@@ -23,8 +23,6 @@ it draws from by some epochs. The leader leases nothing beyond that. Once it has
 source is *exhausted*, and a draw returns the remaining samples instead of waiting.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import threading

@@ -7,8 +7,6 @@
    served only an evaluation gives it back.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
@@ -110,7 +108,7 @@ class LoadedPosition:
             return
         try:
             record = Record.read(encoded, local_step)
-        except (ValueError, TypeError, KeyError):  # A later release wrote it.
+        except ValueError, TypeError, KeyError:  # A later release wrote it.
             self.is_record_lost = self._record_step == 0  # No checkpoint had a record either.
             return
         from_checkpoint = self.unclaimed

@@ -7,8 +7,6 @@ needs no state but k, so the weights may change at any time, and every learner a
 the same blend.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 import operator

@@ -4,8 +4,6 @@ Only clear evidence counts, because a cool-down that is taken for a fine-tuning 
 Another seed, order or number of shares is no such evidence.
 """
 
-from __future__ import annotations
-
 from learner_client.data.record import Record, SourceCount
 from learner_client.data.sources import files_of
 

@@ -7,8 +7,6 @@ named sources use a `Permutation`, which takes constant time. A source with bloc
 `BlockOrder`.
 """
 
-from __future__ import annotations
-
 import functools
 import threading
 import zlib
@@ -309,7 +307,8 @@ class _PagedRandperm:
     def _draw(self, page: int) -> npt.NDArray[np.uint64]:
         """Returns a page's random numbers, and leaves the generator at the next page."""
         self._random.set_state(self._states[page])
-        return self._random.randint(0, 1 << (64 if self._is_inside_out else 32), _PAGE, np.uint64)
+        bound = 1 << (64 if self._is_inside_out else 32)
+        return self._random.randint(0, bound, (_PAGE,), dtype=np.uint64)
 
     def _draw_partners(self, page: int) -> _Numbers:
         """Returns the slot with which each step of a page swaps its own."""

@@ -1,7 +1,5 @@
 """A pseudorandom permutation that takes constant time and memory."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from xxhash import xxh3_64_intdigest

@@ -5,8 +5,6 @@ inherited by a later fork. Every sample is read from the same random state, so r
 gives the same result at all sites. It is also read twice, and values that differ are left out.
 """
 
-from __future__ import annotations
-
 import copy
 import itertools
 from collections.abc import Sequence

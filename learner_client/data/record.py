@@ -4,8 +4,6 @@ Each rank makes a record after every inner step. Checkpoints and the leader stor
 next process of the same data shard can continue there. The JSON keys are stored, and never change.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field, replace

@@ -9,8 +9,6 @@ script, and *consumed* when an inner step has trained on it. Only consumed sampl
 restart would otherwise leave out the samples that a loader had prefetched.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import threading

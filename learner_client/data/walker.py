@@ -8,8 +8,6 @@ Of a stream, it keeps copies of the newest items. It can thus take over those of
 reading the epoch again, which an iterator would not even allow.
 """
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import itertools

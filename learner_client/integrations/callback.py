@@ -21,8 +21,6 @@ To *join* is to register with the run's leader and receive its model. A learner 
 it is told to stop before the run's end. An *island* is several ranks that act as one learner.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import math

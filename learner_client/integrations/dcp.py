@@ -1,4 +1,4 @@
-"""Pickle-free checkpoints with ``torch.distributed.checkpoint`` (DCP). Needs the extra `dcp`.
+"""Pickle-free checkpoints with ``torch.distributed.checkpoint`` (DCP).
 
 DCP's default format pickles its metadata and all non-tensor values. Here DCP plans, writes and
 reshards only tensors, in its safetensors storage. Everything else is stored as a JSON *outline*
@@ -7,8 +7,6 @@ that refers to the tensors by name.
 DCP loads in place, into the result of ``state_dict()``. A learner has no state before it joins and
 accepts none afterwards, so unsharded tensors take their shapes from the checkpoint.
 """
-
-from __future__ import annotations
 
 import contextlib
 import shutil
@@ -37,6 +35,7 @@ from torch.distributed.checkpoint.stateful import Stateful
 from torch.distributed.tensor import DTensor
 from torch.optim import Optimizer
 
+from decoupled_diloco import presence
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.files import fsync_path, storage_errors
 from learner_client.checkpoint.outline import flatten, unflatten
@@ -62,7 +61,7 @@ def save_checkpoint(
             that only a pickle could hold.
         DilocoError: ``STORAGE_FAILED`` or ``DISK_FULL``.
     """
-    if folder.exists():
+    if presence.exists(folder):
         raise UsageError(Reason.CONFIG_CONFLICT, f"{folder} exists; name a new folder")
     with _prevent_step(optimizer):
         states = _shared_states(model, optimizer)

@@ -5,8 +5,6 @@ count in the middle of the data, as when a second trainer reads on where the fir
 the trainer's epochs is then a window of the usual length, which runs on into the data's next epoch.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterator
 from typing import Any

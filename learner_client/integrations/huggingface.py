@@ -16,8 +16,6 @@ model. A learner is *draining* once it is told to stop before the run's end. The
 
 # ruff: noqa: ANN401 - the Trainer hands its objects to every hook as keywords
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import functools

@@ -7,8 +7,6 @@ epoch. A `Count` holds these counters with the step and the step limit.
 
 # ruff: noqa: ANN401 - Accelerate's loaders pose as the class that they wrap
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import sys

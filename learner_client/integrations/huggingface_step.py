@@ -6,8 +6,6 @@ its tokens.
 
 # ruff: noqa: ANN401 - a batch is whatever the user's collator gives
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Mapping
 from typing import Any

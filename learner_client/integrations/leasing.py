@@ -13,8 +13,6 @@ An *item* is what a lease counts: a sample, or a batch of a stream or of a batch
 
 # ruff: noqa: ANN401 - any iterable is a loader
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections.abc import Callable, Iterator, Mapping

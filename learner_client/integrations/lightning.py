@@ -13,8 +13,6 @@ checkpoint. The loop is *movable* if this version of Lightning lets its counters
 
 # ruff: noqa: ANN401 - a batch is whatever the user's loader gives
 
-from __future__ import annotations
-
 import importlib
 import math
 import os

@@ -7,8 +7,6 @@ therefore replace the loaders, and the real ones start with their epoch.
 
 # ruff: noqa: ANN401 - the loops are private, and come from either of Lightning's two packages
 
-from __future__ import annotations
-
 import contextlib
 import math
 import sys

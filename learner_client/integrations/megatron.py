@@ -3,8 +3,6 @@
 An *island* is a group of ranks that the run sees as one learner.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from typing import Final

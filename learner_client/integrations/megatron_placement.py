@@ -6,8 +6,6 @@ It also names the *master* weights that the optimizer steps. An update must reac
 next step would undo it.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """The Lightning callback for a script that imports ``pytorch_lightning``. Needs `lightning`."""
 
-from __future__ import annotations
-
 import pytorch_lightning
 
 from learner_client.integrations import lightning

@@ -108,7 +108,7 @@ class ShardedDataset:
         self._position = state["position"]
         self._rows_by_file = dict(state["lengths"].tolist())
 
-    def _read_rows(self, num_skipped: int, own_files: range) -> Generator[Row, None, None]:
+    def _read_rows(self, num_skipped: int, own_files: range) -> Generator[Row]:
         """Yields the rows of this rank's files endlessly, after the first ``num_skipped``.
 
         A file of known length is skipped without opening it. The next file's pipeline starts while

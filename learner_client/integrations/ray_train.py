@@ -13,8 +13,6 @@ A *drain* is the run's request that a learner leave. A *termination* is requeste
 `_watch_for_stop`, and ends the training loop after its step.
 """
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import functools

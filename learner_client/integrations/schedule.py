@@ -4,8 +4,6 @@ Learners differ in speed and join at different times, but must all train at the 
 module counts the run's progress in steps of the scheduler.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Any, Final
 

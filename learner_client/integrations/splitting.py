@@ -5,8 +5,6 @@
 
 # ruff: noqa: ANN401 - data sets and samplers have no common base class
 
-from __future__ import annotations
-
 import copy
 import math
 import sys

@@ -2,8 +2,6 @@
 
 # ruff: noqa: ANN401 - a batch is whatever the user's loader gives
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from typing import Any, Final

@@ -13,8 +13,6 @@ last checkpoint. After a restart, the trainer continues at that step, and skips 
 
 # ruff: noqa: ANN401 - the overrides pass on whatever torchtitan gives them
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import importlib
@@ -186,7 +184,7 @@ class _TitanCallback(LearnerCallback):
                 with self._load_only(lambda name: name == _LOADER):
                     load()
                 loaded_step = trainer.step
-            except (CheckpointException, AssertionError):
+            except CheckpointException, AssertionError:
                 logger.warning(
                     "The checkpoint's data position belongs to another data shard or number "
                     "of ranks, so it is not used."

@@ -2,8 +2,6 @@
 
 # ruff: noqa: ANN401 - wrappers take whatever the library does
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import logging

@@ -12,8 +12,6 @@ Messages carry no description of their blocks. Each rank computes its own `Routi
 must arrive at the same blocks in the same order.
 """
 
-from __future__ import annotations
-
 import bisect
 import itertools
 from collections import Counter, defaultdict

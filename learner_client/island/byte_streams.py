@@ -5,8 +5,6 @@ never needs memory for more. The ranks do this work together in jobs, and exchan
 the job's `Call`.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple

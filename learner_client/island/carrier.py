@@ -10,15 +10,13 @@ rank 0 *relays*: it joins the encoded parts of a push, and splits each update. T
 the arithmetic then, and the synchronizer receives the same values.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import hashlib
 import logging
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 from decoupled_diloco.codecs import Payload, get_codec, join_payloads, payload_digest
 from decoupled_diloco.errors import DilocoError
@@ -49,7 +47,6 @@ from learner_client.transport.tasks import cancel
 
 _LOG = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 _COUNT_INTERVAL_S: Final = 3.0
 _MOST_RETRY_S: Final = 60.0
@@ -457,7 +454,7 @@ class IslandCarrier(Carrier[PublishedHandle, Capture, ResidualHandle]):
         return hashed.digest()
 
 
-def _order_like(parts: Sequence[Part], by_rank: Iterable[Sequence[T]]) -> list[T]:
+def _order_like[T](parts: Sequence[Part], by_rank: Iterable[Sequence[T]]) -> list[T]:
     """Returns the ranks' items, of which each rank has one per part, in the order of ``parts``."""
     remaining = [iter(items) for items in by_rank]
     return [next(remaining[part.rank]) for part in parts]

@@ -7,11 +7,9 @@ Rank 0 starts each public method of `Connections` on all ranks at once, in their
 loops. The bytes stay on their ranks, in ``calls.held``, and ``number`` is their key there.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine, Sequence
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.stripes import MAX_STRIPED_SIBLINGS
@@ -29,8 +27,6 @@ from learner_client.sync.routes import CHUNK_PATIENCE_S, PATIENCE_S, Routes
 from learner_client.sync.uplink import Upload
 from learner_client.transport.leaders import LeaderSearch
 from learner_client.transport.tasks import cancel, ends_within
-
-T = TypeVar("T")
 
 Search = Callable[[str], LeaderSearch]
 """Returns a search that knows only the given address, with this rank's credentials."""
@@ -186,7 +182,7 @@ class Connections:
             await dialed.routes.aclose()
             await dialed.search.transport.aclose()
 
-    async def _while_reachable(self, caller: pb.WatchRequest, work: Coroutine[Any, Any, T]) -> T:
+    async def _while_reachable[T](self, caller: pb.WatchRequest, work: Coroutine[Any, Any, T]) -> T:
         """Awaits ``work`` and pings the leader meanwhile. A failed ping cancels it and raises."""
         if self.own_routes is not None:  # The learner notices the loss of its own connection.
             return await work

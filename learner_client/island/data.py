@@ -1,13 +1,11 @@
 """Leased data in an island. Rank 0 holds the data leases and sends each rank its share."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator
-from typing import Final, TypeVar
+from typing import Final
 
 import numpy as np
 
@@ -18,8 +16,6 @@ from learner_client.data.mixture import Mixture
 from learner_client.island.data_parallel import BatchGroups
 from learner_client.island.rpc.frames import frame_of, value_of
 from learner_client.island.rpc.ranks import Ranks
-
-T = TypeVar("T")
 
 _GOLDEN_STEP: Final = (5**0.5 - 1) / 2
 _READERS_KEY: Final = "diloco/readers"
@@ -120,7 +116,7 @@ class IslandData:
         own = deal(samples, group_sizes, self.group[0])[:num_samples]
         return [(epoch, index) for epoch, index in own]  # JSON has turned the pairs into lists.
 
-    def on_root(self, work: Callable[[LeasedData], T]) -> T:
+    def on_root[T](self, work: Callable[[LeasedData], T]) -> T:
         """Runs ``work`` on rank 0's leases, and returns its JSON result on all ranks."""
 
         def run() -> T:
@@ -147,7 +143,7 @@ class IslandData:
         own = "all" if count == self._ranks.world_size else "some"
         return store.compare_set(f"{_READERS_KEY}/decided", "", own) == b"all"
 
-    def share(self, value: T) -> list[T]:
+    def share[T](self, value: T) -> list[T]:
         """Returns the JSON value of the first rank in each group. A collective."""
         # Rank 0 must see its own tuples as lists too, or it would compare them differently.
         values = self._ranks.reduce("batches", value_of(frame_of(value)), combine=list)

@@ -4,8 +4,6 @@ Under tensor or pipeline parallelism, several ranks work on one batch. They form
 Summing their tokens would overstate the island's work, and so its weight in the merge.
 """
 
-from __future__ import annotations
-
 import functools
 import hashlib
 import re

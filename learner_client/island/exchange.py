@@ -16,8 +16,6 @@ arguments ``number``, ``published`` and ``pushed`` are such numbers. ``calls.in_
 later jobs until the training thread has finished with those values.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final, NamedTuple
 

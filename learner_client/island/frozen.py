@@ -5,8 +5,6 @@ on the sharding. If some ranks hold a tensor *whole*, one of them hashes it, and
 from tensor to tensor. A tensor that is *spread* over ranks is first gathered on one rank.
 """
 
-from __future__ import annotations
-
 import functools
 import logging
 from collections.abc import Mapping

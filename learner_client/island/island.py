@@ -7,8 +7,6 @@ the learner's state. All ranks read only that broadcast, so they see the run end
 The base class's ``_root`` is rank 0's session. The `rpc` package explains the methods of ``ranks``.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import logging
@@ -16,7 +14,7 @@ import os
 import socket
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import fields
-from typing import Any, Literal, NamedTuple, TypeVar
+from typing import Any, Literal, NamedTuple
 
 from torch import Tensor, nn
 from torch import distributed as dist
@@ -70,8 +68,6 @@ from learner_client.services.script import ScriptWarning
 from learner_client.session import CLOSE_S, Session, View
 
 _LOG = logging.getLogger(__name__)
-
-T = TypeVar("T")
 
 
 class _RankStep(NamedTuple):
@@ -291,10 +287,9 @@ class Island(Participant):
     def status(self) -> LearnerStatus:
         """The island's state and counters as of the last call."""
         _ = self._view  # Raises before the join.
-        values = self._status
-        return LearnerStatus(
-            **values | {"state": State(values["state"]), "versions": dict(self._versions)}
-        )
+        values = dict(self._status)
+        values.update(state=State(values["state"]), versions=dict(self._versions))
+        return LearnerStatus(**values)
 
     def close(self, reason: str = "done", timeout_s: float = CLOSE_S) -> None:
         """Leaves like ``Learner.close``. All ranks must call it."""
@@ -362,7 +357,7 @@ class Island(Participant):
             raise UsageError(Reason.CONFIG_CONFLICT, "the island has not joined; enter it first")
         return self._shared_view
 
-    def _call(self, name: str, work: Callable[[Session], T]) -> T:
+    def _call[T](self, name: str, work: Callable[[Session], T]) -> T:
         """Runs ``work`` on rank 0's session, and returns its result on all ranks. A collective."""
         self._ranks.meet(name)
         self._parameters.settle()

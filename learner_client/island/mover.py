@@ -10,8 +10,6 @@ weights that the learner last uploaded. The ranks know a value by ``held.number(
 it once its handle is gone.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from collections.abc import Iterator

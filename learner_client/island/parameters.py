@@ -5,8 +5,6 @@ which box, `FragmentExchange` moves boxes between the model and the ranks' range
 computes on those ranges. Rank 0 directs them through `FragmentMover` and `IslandCarrier`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any
 

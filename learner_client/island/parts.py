@@ -5,8 +5,6 @@ the synchronizer's shards hold. A part is the overlap of two such ranges. Every 
 ends at the border of a slab, so the division changes no encoded value and no digest.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections import Counter
 from functools import lru_cache

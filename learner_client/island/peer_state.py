@@ -18,12 +18,10 @@ A recovery, during which the training threads wait for the join:
 3. `take` orders `_restore_from_peer`. All ranks check their tensors before any loads them.
 """
 
-from __future__ import annotations
-
 import functools
 import zlib
 from collections.abc import Callable, Collection, Mapping, Sequence
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 import torch
 
@@ -47,8 +45,6 @@ from learner_client.model.inner_state import parameter_of
 from learner_client.model.safetensors_io import NotedTensors, Spec, notes_of
 from learner_client.model.sharding import Holders, Sharding, sharding_of
 
-T = TypeVar("T")
-
 
 class RankOptimizer(Protocol):
     """The optimizer state of this rank, as `IslandRegistry` describes it."""
@@ -61,7 +57,7 @@ class RankOptimizer(Protocol):
     def select_optimized(self, names: Collection[str]) -> Collection[str]: ...  # noqa: D102
     def check_not_empty(self, keys: Collection[str]) -> None: ...  # noqa: D102
     def free(self, released: list[int]) -> None: ...  # noqa: D102
-    def on_each(self, work: Callable[[], T]) -> T: ...  # noqa: D102
+    def on_each[T](self, work: Callable[[], T]) -> T: ...  # noqa: D102
 
 
 class PeerState:

@@ -23,8 +23,6 @@ The thread of ``_pool`` uses its own process group, ``_background_ranks``, and t
 *Merged* parameters are the ones that the run synchronizes.
 """
 
-from __future__ import annotations
-
 import contextlib
 import contextvars
 import secrets
@@ -32,7 +30,7 @@ import socket
 import threading
 from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import replace
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import torch
 from torch import Tensor
@@ -70,8 +68,6 @@ from learner_client.model.handles import Published
 from learner_client.model.placed import PlacedModel
 from learner_client.model.safetensors_io import NotedTensors, notes_of
 from learner_client.model.views import box_of
-
-T = TypeVar("T")
 
 _PROGRESS_EVERY_S: Final = 0.2
 
@@ -339,7 +335,7 @@ class IslandRegistry(Registry):
         kinds = self.on_each(lambda: StateKinds(self._ranks, self._whole_model, inner))
         return inner, kinds.compare()
 
-    def on_each(self, work: Callable[[], T]) -> T:
+    def on_each[T](self, work: Callable[[], T]) -> T:
         """Runs ``work`` on every rank. If it fails on one, all raise. A collective.
 
         An unexpected error becomes ``CHECKPOINT_FAILED``. So does ``UNAVAILABLE``, as from storage,

@@ -10,8 +10,6 @@ differ. Or they began unequal, and their ranks communicate within one forward pa
 gradients. All of this runs on the training threads, except for a hook in the backward pass.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import math

@@ -7,8 +7,6 @@ Each rank keeps its range in ``calls.held``, under the number of a handle that r
 ``num_shards=0``, a part is a rank's whole range, so a rank has at most one part.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 

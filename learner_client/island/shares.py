@@ -7,8 +7,6 @@ The public methods of `Shares` are jobs, which rank 0 runs on all ranks at once.
 exchanges tensors must do so on every rank, even after an error, or the other ranks would hang.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 

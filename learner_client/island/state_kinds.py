@@ -4,8 +4,6 @@ Equal replicas are saved or sent only once, but an optimizer may keep different 
 A tensor's *kind* is its shape, its dtype and a digest, which is empty if no replica differs.
 """
 
-from __future__ import annotations
-
 import functools
 from collections import Counter
 from collections.abc import Iterable

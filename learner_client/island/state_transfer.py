@@ -9,8 +9,6 @@ pass through rank 0 and form the payload that a single process would send.
 and know them by ``held.number(handle)``.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial

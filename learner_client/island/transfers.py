@@ -9,8 +9,6 @@ All ranks must call `gather` and `spread` together, in the same background job.
 the blocks of its own range by sender, as ``sources``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 import torch

@@ -8,8 +8,6 @@ A *column* has all ranks' descriptions under one name. Parameters with equal col
 layers, are combined only once. Every rank computes the same result, and so raises the same errors.
 """
 
-from __future__ import annotations
-
 import functools
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Reads the log and the journal of one run of a process."""
 
-from __future__ import annotations
-
 import json
 from contextlib import suppress
 from dataclasses import dataclass, field

@@ -9,8 +9,6 @@ to it. If another machine of the island fails, the command gets its stop timeout
 the first of these steps repeat after each interruption.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import signal

@@ -13,8 +13,6 @@ repair, delete its file ``.LEARNER_ID.NODE_RANK.pause``, which lies with checkpo
 else in the run directory.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """The variables with which a launcher passes its settings to a learner."""
 
-from __future__ import annotations
-
 import math
 import os
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Determines a learner's id from its settings, its certificate, a pool of ids or its id file."""
 
-from __future__ import annotations
-
 import dataclasses
 import fcntl
 import glob
@@ -11,6 +9,7 @@ import secrets
 from pathlib import Path
 from typing import Final
 
+from decoupled_diloco import presence
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.files import storage_errors, write_file
 from decoupled_diloco.rpc.enrollment import Enrollment
@@ -50,7 +49,7 @@ def identified(settings: LearnerSettings) -> LearnerSettings:
     certified = _certified(settings)
     if settings.learner_id:
         return _checked(settings, certified)
-    kept = _read(path) if path is not None and path.exists() else ""
+    kept = _read(path) if path is not None and presence.exists(path) else ""
     if certified is None and settings.learner_id_pool is not None:
         learner_id = take_id(settings.learner_id_pool, settings.run_dir, settings.site, kept)
     elif certified is None and path is None:
@@ -165,13 +164,13 @@ def take_id(pool: Path, run_dir: Path, site: str, kept: str, prefix: str = "lear
         site_file = pool / name / "site"
         past = Attempt(None, journal, is_new=False).progress()
         is_refused = past.error is not None and past.error.reason is Reason.NO_SHARD_LEFT
-        is_local = site_file.exists() and site_file.read_text(errors="replace") == site
-        used_at = journal.stat().st_mtime if journal.exists() else 0.0
+        is_local = presence.exists(site_file) and site_file.read_text(errors="replace") == site
+        used_at = journal.stat().st_mtime if presence.exists(journal) else 0.0
         return not is_refused, name == kept, is_local, past.joined, used_at
 
     with storage_errors(pool, "using"):
         pool.mkdir(parents=True, exist_ok=True)
-        known = {x.name for x in pool.glob("[!.]*") if x.is_dir()}
+        known = {x.name for x in pool.glob("[!.]*") if presence.is_dir(x)}
         known |= {kept, *(x.stem for x in journals.glob(_JOURNALS))} - {""}
         new = [new_id(prefix) for _ in range(_NUM_NEW_IDS)]
         for name in (*sorted(known, key=merit, reverse=True), *new):
@@ -214,13 +213,13 @@ def with_certificate(settings: LearnerSettings) -> LearnerSettings:
         )
     kept = settings.learner_id_file
     before = ""
-    if kept is not None and kept.exists():
+    if kept is not None and presence.exists(kept):
         with storage_errors(kept, "reading"):
             before = kept.read_text(errors="replace").strip()
     folders = [Path(found) for found in sorted(glob.glob(settings.tls_pool), key=_by_number)]
     folders.sort(key=lambda folder: folder.name != before)
     for folder in folders:
-        if (folder / TLS_FILES["tls_cert"]).exists() and take(folder):
+        if presence.exists(folder / TLS_FILES["tls_cert"]) and take(folder):
             if kept is not None and folder.name != before:
                 with storage_errors(kept, "removing"):
                     kept.unlink(missing_ok=True)

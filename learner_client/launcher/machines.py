@@ -14,8 +14,6 @@ A `Machines` lasts for one run of the command:
    success to the machine of rank 0, which answers only when all have succeeded.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import math

@@ -4,8 +4,6 @@ Its torchrun would join that island's rendezvous, and its ranks would then wait 
 until their process group times out.
 """
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import subprocess

@@ -4,8 +4,6 @@ When one rank fails, all others fail with it, and torchrun exits with 1 whatever
 machine on which the failure began should count it.
 """
 
-from __future__ import annotations
-
 import re
 import signal
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """Judges the end of a user's command by its exit code, its journal and its output."""
 
-from __future__ import annotations
-
 import re
 import signal
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Arithmetic on boxes: the rectangular parts of a tensor."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from math import prod
 

@@ -1,7 +1,5 @@
 """Reused host buffers for copies of fragments."""
 
-from __future__ import annotations
-
 import multiprocessing
 import multiprocessing.util
 from typing import Final

@@ -1,7 +1,5 @@
 """Copies of fragments and the inputs of a push."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import NamedTuple

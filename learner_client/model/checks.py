@@ -1,7 +1,5 @@
 """Refuses models that would train without an error and be merged wrongly, or not at all."""
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable, Mapping
 from typing import Final
 

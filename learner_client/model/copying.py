@@ -1,7 +1,5 @@
 """Copies many tensors with few calls."""
 
-from __future__ import annotations
-
 import ctypes
 from collections.abc import Iterable, Sequence
 from operator import attrgetter

@@ -2,8 +2,6 @@
 
 # ruff: noqa: ANN401 - DeepSpeed's objects have no types here
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator, Sequence
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Drops the values that a model has cached from its weights, when the weights are replaced."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ Reading a tensor, as with ``item()``, *drains* its device: the host waits for al
 the device then idles until the host has queued more. A step therefore only starts its copies.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import time
@@ -107,10 +105,7 @@ class StreamEvent:
 
 def accelerator_type() -> str | None:
     """Returns the accelerator that this PyTorch was built for, such as ``cuda``, if any."""
-    try:
-        accelerator = torch.accelerator.current_accelerator()
-    except RuntimeError:  # PyTorch 2.6
-        return None
+    accelerator = torch.accelerator.current_accelerator()
     return None if accelerator is None or accelerator.type == "cpu" else accelerator.type
 
 

@@ -1,7 +1,5 @@
 """How a model names its tensors when it is saved, in a form that needs none of its code."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field, replace

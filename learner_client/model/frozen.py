@@ -1,7 +1,5 @@
 """Decides what happens to frozen parameters, and computes the digests that are compared."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from collections.abc import Callable, Mapping, Sequence
@@ -114,7 +112,7 @@ def digest_of_weights(tensor: Tensor) -> bytes | None:
     if values.is_quantized or type(values) is not Tensor:
         try:
             values = values.dequantize()
-        except (RuntimeError, TypeError):  # A tensor subclass need not offer it.
+        except RuntimeError, TypeError:  # A tensor subclass need not offer it.
             return None
     values = values.to_dense().cpu().contiguous()
     digest = xxhash.xxh3_128(f"{values.dtype} {tuple(values.shape)}".encode())

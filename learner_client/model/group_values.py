@@ -4,8 +4,6 @@ They are kept in ``param_groups``, among the script's hyperparameters, or in ``s
 string key. The rest of the state is useless without them, so they travel in its notes, as JSON.
 """
 
-from __future__ import annotations
-
 import contextlib
 import inspect
 import math

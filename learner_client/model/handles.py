@@ -4,10 +4,6 @@ Only the learner's carrier makes and reads them. All other code merely keeps the
 back, so one process and an island follow the same rules for what to keep.
 """
 
-from __future__ import annotations
-
-from typing import TypeAlias
-
 from torch import Tensor
 
 from decoupled_diloco.kernels import Floats
@@ -25,8 +21,8 @@ class ResidualHandle(Handle):
     """Stands for the codec's error in a push. A rank's share is its range, in fp32 on the CPU."""
 
 
-Published: TypeAlias = Tensor | PublishedHandle
+type Published = Tensor | PublishedHandle
 """The published copy of a fragment. A tensor is fp32 [n] on the CPU, and is never modified."""
 
-Residual: TypeAlias = Floats | ResidualHandle
+type Residual = Floats | ResidualHandle
 """The codec's error in a push. An array is fp32 [n]."""

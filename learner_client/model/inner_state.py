@@ -4,8 +4,6 @@ It is captured on the training thread between steps, and sent or saved as safete
 pickled.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, Protocol
 

@@ -1,7 +1,5 @@
 """Reads, writes and compares the persistent buffers of a module, such as BatchNorm statistics."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import logging
@@ -364,7 +362,7 @@ def _is_known(dtype: torch.dtype) -> bool:
     try:
         sample = torch.empty(1, dtype=dtype, device="cpu")
         safetensors.torch.load(safetensors.torch.save({"sample": sample}))
-    except (safetensors.SafetensorError, KeyError, ValueError, RuntimeError):
+    except safetensors.SafetensorError, KeyError, ValueError, RuntimeError:
         return False
     return True
 

@@ -1,7 +1,5 @@
 """The interface through which code outside the session watches the weights."""
 
-from __future__ import annotations
-
 import contextlib
 
 from learner_client.model.regions import Regions

@@ -1,7 +1,5 @@
 """Looks through optimizer wrappers to their parameters and their state."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Reads and writes a model's parameters by fragment."""
 
-from __future__ import annotations
-
 import contextlib
 import inspect
 from collections.abc import Callable, Collection, Iterator, Sequence

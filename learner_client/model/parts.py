@@ -1,7 +1,5 @@
 """Presents a list of model parts, such as one rank's pipeline stages, as one module."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Sequence
 from typing import Any
 

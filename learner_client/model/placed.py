@@ -1,7 +1,5 @@
 """Presents a rank's model with the names and the views that a provider of placements gives it."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Any, NamedTuple

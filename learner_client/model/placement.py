@@ -1,7 +1,5 @@
 """``Placement``: where a rank's parameter is in the whole model, and in the rank's memory."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple

@@ -5,8 +5,6 @@ whatever the distribution of its elements. Training raises it above that edge. T
 matrix is its largest singular value divided by that edge.
 """
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections.abc import Iterable, Mapping

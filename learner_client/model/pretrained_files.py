@@ -4,8 +4,6 @@ They travel with the model's buffers, so an export needs neither the model's cod
 disk. Only the names listed here are packed or unpacked. None of them holds code or a pickle.
 """
 
-from __future__ import annotations
-
 import base64
 import copy
 import sys

@@ -11,11 +11,9 @@ A recipe has one of four forms::
 without that code.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -23,7 +21,7 @@ from torch import Tensor
 from learner_client.model.tensors import leaves_of
 from learner_client.private_names import private_name
 
-Recipe: TypeAlias = str | dict[str, Any]
+type Recipe = str | dict[str, Any]
 
 _aten = torch.ops.aten
 

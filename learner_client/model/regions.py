@@ -1,7 +1,5 @@
 """The parts of a rank's parameters that belong to one fragment."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from torch import Tensor, nn

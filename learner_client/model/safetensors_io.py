@@ -4,8 +4,6 @@ The library's in-memory functions copy the whole payload while they hold the GIL
 state that stops the learner's heartbeats for longer than their timeout.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

@@ -4,8 +4,6 @@ Their code runs on meta tensors of the whole shapes. It therefore needs no memor
 would gather a DTensor start no collective.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import functools

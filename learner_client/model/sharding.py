@@ -1,7 +1,5 @@
 """Records which rank holds which box of a tensor, once for all tensors that are sharded alike."""
 
-from __future__ import annotations
-
 import bisect
 import functools
 import itertools

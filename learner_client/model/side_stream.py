@@ -15,8 +15,6 @@ A step boundary writes its updates before it makes its copies. Both directions t
 memory: the copies take over the flat vectors and the buffers of the updates.
 """
 
-from __future__ import annotations
-
 import bisect
 import contextlib
 import weakref

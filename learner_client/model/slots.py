@@ -5,8 +5,6 @@ int64, float64 or bool scalar is restored as a Python number. Item i of a list o
 ``KEY:i``. A *form* is recorded for each value that these rules would not restore exactly.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 

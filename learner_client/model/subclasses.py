@@ -5,8 +5,6 @@ plain tensor is used here. State is sent and saved as plain values, which any nu
 load. Loading encodes the values again, so it rounds them as each optimizer step does.
 """
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 

@@ -1,7 +1,5 @@
 """Small helpers for the tensors of a user's model."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Moves weights between fp32 vectors on the host and whichever devices they are on just now."""
 
-from __future__ import annotations
-
 import itertools
 import threading
 import weakref

@@ -1,7 +1,5 @@
 """Keeps published copies in a temporary file, so that a model need not fit into memory."""
 
-from __future__ import annotations
-
 import logging
 import shutil
 import tempfile

@@ -4,8 +4,6 @@ A view stands in for a parameter everywhere else, so flat ranges and fused matri
 case there. It is named ``NAME@view-K``, after its tensor in the whole model.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial

@@ -7,8 +7,6 @@ Lookahead or the ``z`` of a schedule-free optimizer, is shifted by as much as th
 That keeps each learner's own distance from the weights, until `WeightCopies.align` removes it.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple

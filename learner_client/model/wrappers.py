@@ -1,7 +1,5 @@
 """Finds the model within the wrappers of trainers, which would add prefixes to all its names."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from torch import nn

@@ -1,7 +1,5 @@
 """Tells the hub why a learner's process has failed, because its log may vanish with its pod."""
 
-from __future__ import annotations
-
 import logging
 import os
 import re
@@ -105,7 +103,7 @@ def _deliver(request: pb.LeaveRequest, address: str, security: Security) -> bool
     try:
         with open_blocking_channel(address, "status", security) as channel:
             SynchronizerServiceStub(channel).Leave(request, timeout=_DEADLINE_S)
-    except (grpc.RpcError, DilocoError):
+    except grpc.RpcError, DilocoError:
         return False
     return True
 

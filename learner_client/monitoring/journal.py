@@ -1,7 +1,5 @@
 """The learner's journal, from which ``diloco run`` and ``diloco chaos`` make their reports."""
 
-from __future__ import annotations
-
 import dataclasses
 import math
 import os

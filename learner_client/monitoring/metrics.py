@@ -4,8 +4,6 @@
 ``serve_metrics``. None of this runs on the training thread.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import math

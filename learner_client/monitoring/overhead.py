@@ -1,7 +1,5 @@
 """Measures how long ``learner.step`` delays the user's loop."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import deque

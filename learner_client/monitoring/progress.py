@@ -1,7 +1,5 @@
 """Shows that a site is training, for a script that prints nothing itself."""
 
-from __future__ import annotations
-
 import logging
 import math
 from functools import partial

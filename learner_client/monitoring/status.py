@@ -1,7 +1,5 @@
 """A learner's own view of its status."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """Chooses the tensors of an export and their names."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator, Mapping

@@ -1,7 +1,5 @@
 """Writes models as safetensors, in the file layout of Hugging Face checkpoints."""
 
-from __future__ import annotations
-
 import json
 import os
 import re
@@ -124,7 +122,7 @@ def _is_export_of(model: PublishedModel, path: Path | Url) -> bool:
                 metadata = file.metadata()
         uid = metadata.get("diloco_run_uid", model.run_uid)
         return (metadata["diloco_run_id"], uid) == (model.run_id, model.run_uid)
-    except (safetensors.SafetensorError, ValueError, KeyError, TypeError, AttributeError):
+    except safetensors.SafetensorError, ValueError, KeyError, TypeError, AttributeError:
         return False
 
 

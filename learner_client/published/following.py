@@ -1,7 +1,5 @@
 """Keeps the newest published copy of a run in a background thread, and records figures of it."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
@@ -13,7 +11,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import layout_in
@@ -37,8 +35,6 @@ from learner_client.transport.grpc import GrpcTransport
 from learner_client.transport.leaders import LeaderSearch
 from learner_client.transport.run_info import describe_run
 from learner_client.transport.tasks import cancel
-
-T = TypeVar("T")
 
 _LOG = logging.getLogger(__name__)
 
@@ -173,14 +169,14 @@ class Follower:
             _LOG.warning("the curves lack %s at global step %d: %s", dict(values), step, error)
             return True
 
-    def _try(self, work: Coroutine[object, object, T], otherwise: str) -> T | None:
+    def _try[T](self, work: Coroutine[object, object, T], otherwise: str) -> T | None:
         try:
             return self._submit(work).result()
         except DilocoError as error:
             _LOG.warning("%s: %s", otherwise, error)
             return None
 
-    def _submit(self, work: Coroutine[object, object, T]) -> Future[T]:
+    def _submit[T](self, work: Coroutine[object, object, T]) -> Future[T]:
         async def tracked() -> T:
             self._tasks.add(task := asyncio.current_task())  # type: ignore[arg-type] # it is one
             try:
@@ -247,7 +243,7 @@ class Follower:
                 return
             await asyncio.sleep(_POLL_S)
 
-    async def _retried(self, call: Callable[[GrpcTransport], Awaitable[T]]) -> T:
+    async def _retried[T](self, call: Callable[[GrpcTransport], Awaitable[T]]) -> T:
         """Repeats a call until the leader has answered it, or is unlikely to return."""
         backoff = Backoff()
         reminder = Reminder(time.monotonic)

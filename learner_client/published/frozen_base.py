@@ -1,7 +1,5 @@
 """Compares an evaluator's frozen weights with those on which the run trains."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable, Mapping
 from typing import Any, Final, NamedTuple

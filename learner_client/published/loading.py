@@ -1,7 +1,5 @@
 """``load_published``: writes a run's published model into a module."""
 
-from __future__ import annotations
-
 import logging
 import os
 from collections.abc import Callable, Collection, Mapping, Sequence

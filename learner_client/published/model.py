@@ -1,7 +1,5 @@
 """A run's published model at one global step, whichever source it comes from."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 

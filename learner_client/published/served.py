@@ -1,7 +1,5 @@
 """Reads the published model from a running synchronizer, as an observer."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

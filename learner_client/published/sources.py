@@ -1,7 +1,5 @@
 """Distinguishes paths, URLs and addresses, and opens the published model at any of them."""
 
-from __future__ import annotations
-
 import os
 import tempfile
 from collections.abc import Iterator, Sequence

@@ -4,16 +4,15 @@ It takes no lock and changes nothing. A running synchronizer removes old rounds 
 files of a cut are opened before any is read: an open file outlives its name.
 """
 
-from __future__ import annotations
-
 import logging
 import resource
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
+from decoupled_diloco import presence
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.files import storage_errors
 from decoupled_diloco.layout import Layout
@@ -32,7 +31,6 @@ from learner_client.published.model import PublishedModel
 
 _LOG = logging.getLogger(__name__)
 
-_Location = TypeVar("_Location", Path, Url)
 
 _MAX_ATTEMPTS: Final = 100
 
@@ -48,7 +46,7 @@ def open_stored(path: Path) -> Iterator[PublishedModel]:
     with ExitStack() as files:
         try:
             with storage_errors(path, "reading"):
-                is_snapshot = (path / MANIFEST).exists() or bool(records.records_in(path))
+                is_snapshot = presence.exists(path / MANIFEST) or bool(records.records_in(path))
                 model = _open_snapshot(path, files) if is_snapshot else _open_run(path, files)
         except DilocoError as error:
             if error.reason not in records.DAMAGE:
@@ -61,7 +59,9 @@ def open_stored(path: Path) -> Iterator[PublishedModel]:
 # -- finding the cut ------------------------------------------------------------------------------
 
 
-def newest_snapshot(folder: _Location, complete: Sequence[_Location]) -> _Location:
+def newest_snapshot[Location: (Path, Url)](
+    folder: Location, complete: Sequence[Location]
+) -> Location:
     """Returns the last of a folder's complete snapshots, which are given oldest first.
 
     It passes over those that a restore has discarded.
@@ -96,7 +96,7 @@ def newest_snapshot(folder: _Location, complete: Sequence[_Location]) -> _Locati
 
 def _open_snapshot(path: Path, files: ExitStack) -> PublishedModel:
     found = records.records_in(path)
-    if not found or not (path / MANIFEST).exists():
+    if not found or not presence.exists(path / MANIFEST):
         raise UsageError(
             Reason.SNAPSHOT_NOT_FOUND,
             f"{path} is not a complete snapshot; `diloco snapshot list` shows those of a run",
@@ -110,15 +110,15 @@ def _open_snapshot(path: Path, files: ExitStack) -> PublishedModel:
 def _open_run(path: Path, files: ExitStack) -> PublishedModel:
     """Opens a store, the newest store of a run directory, or the newest snapshot in a folder."""
     candidates = (path, *(path / name for name in names.STORES_OF_A_RUN))
-    stores = [store for store in candidates if (store / names.group_name(0)).is_dir()]
+    stores = [store for store in candidates if presence.is_dir(store / names.group_name(0))]
     if not stores:
         if found := names_among(x.name for x in path.glob("*")):
             snapshots = (path / str(name) for name in found)
-            complete = [x for x in snapshots if (x / MANIFEST).exists()]
+            complete = [x for x in snapshots if presence.exists(x / MANIFEST)]
             return _open_snapshot(newest_snapshot(path, complete), files)
         raise UsageError(
             Reason.RUN_NOT_FOUND,
-            f"{path} {'is not' if path.exists() else 'does not exist, so it is not'} a run "
+            f"{path} {'is not' if presence.exists(path) else 'does not exist, so it is not'} a run "
             "directory, a store or a snapshot; give one of these, or the host:port of a running "
             "synchronizer",
             path=path,
@@ -139,7 +139,7 @@ def _position(store: Path) -> tuple[int, int, int]:
     try:
         with (store / names.group_name(0) / names.BUFFERS_FILE).open("rb") as file:
             return term, global_step, names.unseal(file.readline())["global_step"]
-    except (FileNotFoundError, DilocoError):
+    except FileNotFoundError, DilocoError:
         return term, global_step, -1
 
 
@@ -271,7 +271,7 @@ def _restored_snapshot(store: Path, record: _Round) -> Path | None:
     if (pending := pending_restore(term, record.global_step)) is None:
         return None
     folder, _ = pending
-    if isinstance(folder, Path) and (folder / MANIFEST).exists():
+    if isinstance(folder, Path) and presence.exists(folder / MANIFEST):
         return folder
     raise UsageError(
         Reason.SNAPSHOT_NOT_FOUND,

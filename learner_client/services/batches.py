@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Callable, Generator, Iterator
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from decoupled_diloco.errors import UsageError
 from learner_client.data.cursor import Cursor
@@ -14,10 +14,8 @@ if TYPE_CHECKING:
     from learner_client.data.loaders.reader import Reader
     from learner_client.services.passes import Call
 
-T = TypeVar("T")
 
-
-class LoopBatches(Generator[T, None, None]):
+class LoopBatches[T](Generator[T]):
     """Yields a cursor's batches. Unlike a generator function, it survives an error of the loader.
 
     Args:
@@ -63,7 +61,7 @@ class LoopBatches(Generator[T, None, None]):
         self._cursor.close()
 
 
-class ScriptBatches(LoopBatches[T]):
+class ScriptBatches[T](LoopBatches[T]):
     """The result of ``batches``. It has its loader's length and attributes, and can replace it.
 
     Args:
@@ -110,7 +108,7 @@ class ScriptBatches(LoopBatches[T]):
         return getattr(self._cursor.loader, name)
 
 
-class Batches(LoopBatches[T]):
+class Batches[T](LoopBatches[T]):
     """The batches of a trainer, which has its own epochs and decides when to stop."""
 
     def __init__(self, reader: Reader[T]) -> None:

@@ -1,7 +1,5 @@
 """Finds out whether a script ends with the run's final model, and tells the user."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

@@ -4,8 +4,6 @@ The fingerprints of a process's first `OPENING_STEPS` batches are its *opening*.
 that two learners, or a learner before and after a restart, train on the same data.
 """
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import itertools

@@ -4,8 +4,6 @@ The run merges and exports only the tensors in its layout, which usually omits f
 Whatever a learner learns in an omitted tensor is lost.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import torch

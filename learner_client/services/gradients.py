@@ -1,7 +1,5 @@
 """Keeps the gradient of a stand-in batch out of the next step of a loop that accumulates."""
 
-from __future__ import annotations
-
 from torch import Tensor, nn
 
 

@@ -1,7 +1,5 @@
 """Hooks the script's optimizer, so that each of its steps ends an inner step."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any
 

@@ -6,8 +6,6 @@ therefore survives a SIGTERM if its parent's learner got one too. It uses a hand
 because the programs that it starts would inherit a blocked or ignored signal.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import functools
@@ -24,7 +22,7 @@ from collections.abc import Callable, Iterator, Sequence
 from multiprocessing import forkserver
 from multiprocessing.context import ForkServerProcess, SpawnProcess
 from multiprocessing.process import BaseProcess
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from learner_client.private_names import Warn, private_name
 
@@ -35,7 +33,7 @@ _MODULE: Final = "torch.utils.data._utils.signal_handling"
 _SETTER: Final = "_set_worker_signal_handlers"
 """The workers of PyTorch and torchdata call this function first."""
 
-_Memory: TypeAlias = "mmap.mmap | ctypes.Array[ctypes.c_ubyte]"
+type _Memory = "mmap.mmap | ctypes.Array[ctypes.c_ubyte]"
 """Two shared bytes: whether a learner is counting signals, and their number."""
 
 Prepare = Callable[[], None]

@@ -16,8 +16,6 @@ which give no batches once their passes are made.
 A rate that the script computes from a counter of its own cannot be continued, and stops the loop.
 """
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import math

@@ -15,14 +15,12 @@ yields one *stand-in*, so that code like ``total / num_batches`` works. A step o
 and so is its gradient.
 """
 
-from __future__ import annotations
-
 import itertools
 import logging
 import math
 import weakref
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 import torch
 
@@ -36,8 +34,6 @@ from learner_client.data.loaders.reader import Reader
 from learner_client.services.gradients import Gradients
 from learner_client.services.script import Script
 from learner_client.step.rest import Outcome
-
-T = TypeVar("T")
 
 _LOG: Final = logging.getLogger("learner_client")
 _STAND_IN_LINE: Final = (
@@ -58,11 +54,11 @@ class OneProcess:
     def __init__(self, data: Callable[[], LeasedData]) -> None:
         self._data = data
 
-    def on_root(self, work: Callable[[LeasedData], T]) -> T:
+    def on_root[T](self, work: Callable[[LeasedData], T]) -> T:
         """See `Fleet`."""
         return work(self._data())
 
-    def share(self, value: T) -> list[T]:
+    def share[T](self, value: T) -> list[T]:
         """See `Fleet`."""
         return [value]
 
@@ -114,7 +110,7 @@ class Passes:
         self._has_trained_so = False
         """Whether the last step was in training mode. Some scripts train after ``eval()``."""
 
-    def open(
+    def open[T](
         self,
         loader: Iterable[T],
         run: RunSettings,
@@ -150,7 +146,7 @@ class Passes:
         is_stream = not is_map_style(loader)
         return is_stream and (inspection.has_state(loader) or self.is_seeded)
 
-    def divide(self, call: Call[T]) -> None:
+    def divide[T](self, call: Call[T]) -> None:
         """Gives a call its cursor, when the script asks for the first batch."""
         length = inspection.length_of(call.loader)
         waiting = [other for other in self._calls if other.cursor is None and not other.is_closed]
@@ -169,7 +165,7 @@ class Passes:
         if call.cursor is None:
             call.record()
 
-    def is_evaluation(self, call: Call[T]) -> bool:
+    def is_evaluation[T](self, call: Call[T]) -> bool:
         """Whether a call that begins now trains none of its batches, and so must read them all."""
         has_left_training = self._has_trained_so and not self._is_in_training_mode
         return not call.is_trainers and (has_left_training or not torch.is_grad_enabled())
@@ -235,7 +231,7 @@ def _find_fleet_sampler(loader: object) -> Any:  # noqa: ANN401 - its module imp
     return next((part for part in parts if hasattr(type(part), "read_by")), None)
 
 
-class Call(Cursor[T]):
+class Call[T](Cursor[T]):
     """The cursor of one call of ``batches``.
 
     Attributes:

@@ -10,8 +10,6 @@ step and after the last, where it also tells whether the script has chosen a fin
 Every change in between is the script's own business.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 The learner writes this record beside its journal, where ``diloco run`` reads it after the run.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import logging

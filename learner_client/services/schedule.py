@@ -1,7 +1,5 @@
 """Steps a script's learning-rate schedulers with the run."""
 
-from __future__ import annotations
-
 import functools
 import math
 from collections.abc import Iterable, Sequence

@@ -4,8 +4,6 @@ Most schedulers compute a rate from the optimizer's current one. They therefore 
 to an earlier state and repeating their steps. All schedulers of one optimizer must do so together.
 """
 
-from __future__ import annotations
-
 import bisect
 import heapq
 from collections.abc import Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The script's declarations and services, and the way from a rank's warnings to the run."""
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Iterable, Sequence

@@ -1,7 +1,5 @@
 """Reads the length and the phases of a schedule from the arguments of its scheduler."""
 
-from __future__ import annotations
-
 import bisect
 import itertools
 from collections.abc import Callable

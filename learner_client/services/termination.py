@@ -1,7 +1,5 @@
 """Ends the training loop at a step boundary after SIGTERM, and then exits by that signal."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import functools

@@ -1,7 +1,5 @@
 """Lets a trainer's callback read the run's state, and store its step count with the data shard."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import asdict
 from typing import Any, Final

@@ -5,8 +5,6 @@ weights overwrites the parameters at its next step, so the learner would train a
 sign.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass

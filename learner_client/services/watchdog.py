@@ -5,8 +5,6 @@ thread reads those counts at every tick. It also samples the training thread's s
 the code and the position of each frame, and never an object of the script.
 """
 
-from __future__ import annotations
-
 import contextlib
 import faulthandler
 import logging

@@ -13,8 +13,6 @@ Most captures are never pulled, and end at step 1. A buffer returns to the pool 
 neither the newest nor read, whichever happens last.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from decoupled_diloco.layout import Layout

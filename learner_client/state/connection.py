@@ -6,8 +6,6 @@ alternate, and training ignores both. Only `fail` reaches the script: the next s
 error. A drain or the run's end arrives through `on_event`, from either thread or from SIGTERM.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections import deque

@@ -14,8 +14,6 @@ background work hands each such job to the training thread, as an *errand*:
    again, so all further errands are refused.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import threading
@@ -23,11 +21,9 @@ from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from decoupled_diloco.errors import DilocoError, Reason
-
-T = TypeVar("T")
 
 
 class Errands:
@@ -46,7 +42,7 @@ class Errands:
         self._loop = loop
         self._is_open = True
 
-    def call(self, work: Callable[[], T]) -> T:
+    def call[T](self, work: Callable[[], T]) -> T:
         """Runs ``work`` on the training thread, and blocks until it returns or raises.
 
         Raises:

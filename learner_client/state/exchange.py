@@ -20,8 +20,6 @@ the run *keeps steps*, the update leaves the learner its unpushed work; see `ret
 counts a step under the same lock as ``core``. ``connection`` is the learner's state in the run.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import Counter
 from collections.abc import Callable, Container, Mapping

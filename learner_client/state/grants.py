@@ -1,7 +1,5 @@
 """Values received from a synchronizer: the grant of a join, and updates."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from decoupled_diloco.settings import RunSettings

@@ -1,7 +1,5 @@
 """Counters for a learner's status and metrics."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import Counter

@@ -1,7 +1,5 @@
 """The state of a learner that a script can ask for."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from decoupled_diloco.errors import Reason, UsageError

@@ -13,8 +13,6 @@ The session then queues the step's report, so a pull that this report causes fin
 steps, `catch_up` writes updates as they arrive, and counts and copies nothing.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Reads a step's loss and tokens. Values on an accelerator are read one step late."""
 
-from __future__ import annotations
-
 from torch import Tensor
 
 from learner_client.model.devices import LateCopy, has_streams

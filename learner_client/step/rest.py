@@ -7,8 +7,6 @@ says so, or when it leases samples that another learner has lost. A learner that
 last sync too, but meets no other.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import time

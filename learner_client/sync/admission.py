@@ -9,8 +9,6 @@ know its incarnation, as after a failover. It then names its last incarnation, i
 data leases, so that it loses no work. If an answer is lost, the repeated request gets the same one.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from decoupled_diloco.compat.wire import with_flags

@@ -15,8 +15,6 @@ that trained last. For a model with neither these nor buffers, every method retu
 A buffer that has turned NaN or infinite is never offered. It is reset to its last *sound* value.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

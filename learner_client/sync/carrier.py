@@ -13,11 +13,9 @@ one process, whose values are tensors, and for an island of many ranks, whose va
 An update that *keeps steps* preserves the training since the push, instead of overwriting it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Final, Generic, NamedTuple, Protocol, TypeAlias, TypeGuard, TypeVar
+from typing import Any, Final, NamedTuple, Protocol, TypeGuard
 
 import numpy as np
 import torch
@@ -46,10 +44,6 @@ from learner_client.state.grants import Grant
 from learner_client.sync.push_messages import Body, encode, encode_for, ranges_at
 from learner_client.sync.routes import Routes
 from learner_client.sync.updates import StagedUpdate, apply_ranges, apply_update
-
-P = TypeVar("P", bound=Published)
-C_contra = TypeVar("C_contra", bound=Capture, contravariant=True)
-R_contra = TypeVar("R_contra", bound=Residual, contravariant=True)
 
 _NUM_COMPARED_FIRST: Final = 64
 """Elements that are compared first. They differ in nearly every piece that is trained."""
@@ -86,7 +80,7 @@ class Encoded(NamedTuple):
     frozen: Sequence[int] = ()
 
 
-class Fetched(NamedTuple, Generic[P]):
+class Fetched[P: Published](NamedTuple):
     """An update that the leader announced without its bytes, and that has been fetched since.
 
     Attributes:
@@ -98,7 +92,7 @@ class Fetched(NamedTuple, Generic[P]):
     apply: Callable[[Version, P | None], P]
 
 
-class Carrier(Protocol[P, C_contra, R_contra]):
+class Carrier[P: Published, C_contra: Capture, R_contra: Residual](Protocol):
     """Reads, writes, encodes and decodes the values of fragments.
 
     An implementation chooses the types of a published copy, a capture and a residual. Methods that
@@ -171,7 +165,7 @@ class Carrier(Protocol[P, C_contra, R_contra]):
         """Returns an update's published copy, prepared for `write`. Raises as `apply_update`."""
 
 
-AnyCarrier: TypeAlias = Carrier[Any, Any, Any]
+type AnyCarrier = Carrier[Any, Any, Any]
 """Any carrier. The learner never inspects its values, and only passes them back to it."""
 
 

@@ -6,8 +6,6 @@ Each further request renews the pin, and lists the versions that the reader alre
 unpins the cut at the end. All of this runs in the observer's event loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -6,8 +6,6 @@ describes the state, and continues with its chunks. While the copy is still bein
 hello and regular notices keep the leader from giving up on the donor.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
@@ -232,7 +230,7 @@ class _Donation:
         hello.MergeFrom(synchronizer_pb2.RecoverHello(trace=link.exchange.trace.to_send()))
         return hello
 
-    async def generate_messages(self) -> AsyncGenerator[synchronizer_pb2.RecoverRequest, None]:
+    async def generate_messages(self) -> AsyncGenerator[synchronizer_pb2.RecoverRequest]:
         """Yields a pending hello and notices until the copy is made, then its hello and chunks."""
         if not self.copied.done() or self.state is not None:
             yield synchronizer_pb2.RecoverRequest(hello=self._build_hello(is_pending=True))
@@ -250,7 +248,7 @@ class _Donation:
         # The bytes that went through lanes were not among the chunks.
         self.num_bytes += self.state.lanes.data_bytes if self.state.lanes else 0
 
-    async def _generate_notices(self) -> AsyncGenerator[synchronizer_pb2.RecoverRequest, None]:
+    async def _generate_notices(self) -> AsyncGenerator[synchronizer_pb2.RecoverRequest]:
         """Yields notices at intervals while the copy is being made.
 
         The notices stop if the copy stands still for ``push_timeout_s``, so that the leader

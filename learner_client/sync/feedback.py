@@ -1,21 +1,17 @@
 """Error feedback for pushes: the codec's error in one push is added to the next."""
 
-from __future__ import annotations
-
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 from learner_client.model.handles import Residual
 
-R = TypeVar("R", bound=Residual)
 
-
-class _Kept(NamedTuple, Generic[R]):
+class _Kept[R: Residual](NamedTuple):
     term: int
     global_step: int
     residual: R
 
 
-class Feedback(Generic[R]):
+class Feedback[R: Residual]:
     """The residuals of one learner: 4 bytes per parameter, on the host.
 
     A residual is added only to the first push in the same term whose base is the version that

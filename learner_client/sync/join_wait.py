@@ -4,14 +4,12 @@ All work on which the join depends advances a `ProgressMeter`, which restarts th
 deadline would not do, because the weights of a large model may take hours to arrive.
 """
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import logging
 import math
 import time
-from typing import Final, TypeVar
+from typing import Final
 
 from decoupled_diloco.errors import DilocoError
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
@@ -20,8 +18,6 @@ from learner_client.state.errands import Errands
 from learner_client.sync.link import LearnerLink
 from learner_client.transport.leaders import LeaderSearch
 from learner_client.transport.tasks import ends_within
-
-T = TypeVar("T")
 
 _POLLS_PER_TIMEOUT: Final = 16
 _FOLLOW_S: Final = 2.0
@@ -74,7 +70,7 @@ async def _ask_for_seed(link: LearnerLink) -> pb.SeedProgress | None:
     return response.seed_progress if response.HasField("seed_progress") else None
 
 
-def wait_for(
+def wait_for[T](
     future: concurrent.futures.Future[T],
     meter: ProgressMeter,
     timeout_s: float | None,
@@ -91,7 +87,7 @@ def wait_for(
     return future.result(timeout=0)
 
 
-async def await_for(
+async def await_for[T](
     future: concurrent.futures.Future[T], meter: ProgressMeter, timeout_s: float | None
 ) -> T:
     """As `wait_for`, in the running event loop and by its clock."""

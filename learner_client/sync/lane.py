@@ -6,8 +6,6 @@ from one call to the other. The recovery's main stream, through the leader, carr
 header, then each window's digest before that window is sent, and finally one end byte.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools
@@ -104,7 +102,7 @@ class Lane:
     @contextlib.asynccontextmanager
     async def _call(
         self, requests: AsyncIterator[pb.RecoverRequest]
-    ) -> AsyncIterator[AsyncGenerator[pb.RecoverResponse, None]]:
+    ) -> AsyncIterator[AsyncGenerator[pb.RecoverResponse]]:
         """Yields a call's responses. Any error becomes ``NO_PROGRESS``.
 
         Otherwise the learner would mistake an error such as ``UNAVAILABLE`` for a lost leader.

@@ -8,8 +8,6 @@ In a run whose length is the script's, it also states the script's place, or not
 the connection, so that the next one repeats a request whose answer was lost.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final
 

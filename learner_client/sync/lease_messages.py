@@ -4,9 +4,8 @@ The learner treats all sources alike. On the wire, the unnamed source has fields
 only this module fills. A step report needs them, and a leader of release 0.8.0 reads the others.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
 
 from decoupled_diloco.rpc.data_sources import source_from, source_to
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
@@ -39,7 +38,7 @@ def source_leases_to(leases: _BySource) -> list[pb.SourceLeases]:
 
 def wish_to(wish: Wish, script_seed: str) -> pb.LeaseWish:
     """Returns the message of a wish."""
-    fields = wish._asdict() | {"source": source_to(wish.source)}
+    fields: dict[str, Any] = wish._asdict() | {"source": source_to(wish.source)}
     return pb.LeaseWish(script_seed=script_seed, **fields)
 
 

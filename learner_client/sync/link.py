@@ -1,7 +1,5 @@
 """A learner's identity and the state that its streams share."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from decoupled_diloco.rpc.frozen import FrozenTensor

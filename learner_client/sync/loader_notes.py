@@ -7,8 +7,6 @@ with every step. If the run went back to a snapshot but skips the data that was 
 leader adds the snapshot's places as ``restored_places``. The *notes* are the decompressed record.
 """
 
-from __future__ import annotations
-
 import json
 from typing import Final
 
@@ -61,7 +59,7 @@ def notes_from(record: pb.LoaderRecord) -> LoaderNotes | None:
             rank_0_at_snapshot, *_ = _unpack(record.restored_places)
             places = tuple(flag_skipped_data(x, rank_0_at_snapshot) for x in places)
         return LoaderNotes(record.local_step, _unpack(record.starts), places)
-    except (zstandard.ZstdError, ValueError, TypeError):
+    except zstandard.ZstdError, ValueError, TypeError:
         return None
 
 

@@ -4,8 +4,6 @@ The learner admits itself, and counts the rounds that a fleet would merge. Its o
 run's model, so it never reads, hashes or writes a weight, and the loop keeps its speed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final

@@ -5,8 +5,6 @@ stream of updates. It yields a model only when the leader says that the observer
 because in between the fragments may belong to different global steps.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
@@ -14,7 +12,6 @@ import random
 from collections.abc import AsyncGenerator, Awaitable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TypeVar
 
 import torch
 
@@ -35,8 +32,6 @@ from learner_client.sync import striped_watch
 from learner_client.sync.cut_reader import CutReader
 from learner_client.sync.updates import FRAGMENT_BROKEN, StagedUpdate, UpdateStager, apply_update
 from learner_client.transport.leaders import LeaderSearch
-
-T = TypeVar("T")
 
 _LOG = logging.getLogger(__name__)
 
@@ -104,7 +99,7 @@ class Observer:
         """The number of fragments of which it has a copy."""
         return len(self._held)
 
-    async def follow(self) -> AsyncGenerator[Published, None]:
+    async def follow(self) -> AsyncGenerator[Published]:
         """Yields the published copy each time the observer has caught up with all commits.
 
         It reconnects automatically and follows leader changes. A slow consumer skips intermediate
@@ -163,7 +158,7 @@ class Observer:
             _LOG.info("%s: waiting for the synchronizer: %s", self._name, error)
             self._is_disconnected = True
 
-    async def _watch(self) -> AsyncGenerator[Published, None]:
+    async def _watch(self) -> AsyncGenerator[Published]:
         """Yields the model at one global step, if the leader can pin it, and then newer ones."""
         # A leader that has no model yet pins no cut, and streams the whole model once it has one.
         if (cut_clock := await self._while_leading(self._reader.read())) is not None:
@@ -206,7 +201,7 @@ class Observer:
         """Moves a copy to the scratch file, if the model is large enough to have one."""
         return vector if self._file is None else self._file.add(vector.numpy())
 
-    async def _while_leading(self, read: Awaitable[T]) -> T:
+    async def _while_leading[T](self, read: Awaitable[T]) -> T:
         """Returns the result of a read from the leader.
 
         Raises:

@@ -5,8 +5,6 @@ synchronizer has shards, each shard receives one range of the fragment. In an is
 sends its own part of a range.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Callable, Coroutine, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final, NamedTuple
@@ -244,7 +242,7 @@ async def send(
 
 async def _generate_requests(
     header: synchronizer_pb2.PushHeader, payload: Payload, first_bytes: int, upload: Upload
-) -> AsyncGenerator[synchronizer_pb2.PushRequest, None]:
+) -> AsyncGenerator[synchronizer_pb2.PushRequest]:
     yield synchronizer_pb2.PushRequest(header=header)
     offset = header.offset_bytes
     # ``head`` ends with the small first chunk. If ``first_bytes`` is 0, it adds no chunk.

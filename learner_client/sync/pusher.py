@@ -8,8 +8,6 @@ counted, and training goes on.
 ``runtime.has_time`` is False only in scripted fleets, which have no timers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

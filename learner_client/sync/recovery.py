@@ -11,8 +11,6 @@ while the training thread waits for the join. That thread writes the weights and
 errands.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
@@ -347,7 +345,7 @@ class Recoverer:
 
     async def _generate_requests(
         self, grant: Grant
-    ) -> AsyncGenerator[synchronizer_pb2.RecoverRequest, None]:
+    ) -> AsyncGenerator[synchronizer_pb2.RecoverRequest]:
         """Yields the only request, which lists the held versions. A retry accepts no lanes."""
         clock = self._link.clock()
         versions = self._watcher.versions

@@ -9,8 +9,6 @@ A site's relay acts like a shard. An empty address means that the leader has no 
 the one range itself.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncGenerator, Callable, Hashable, Sequence
@@ -274,7 +272,7 @@ class Routes:
 
     async def watch(
         self, request: pb.WatchRequest, largest_bytes: int = 0
-    ) -> AsyncGenerator[pb.WatchResponse, None]:
+    ) -> AsyncGenerator[pb.WatchResponse]:
         """Yields the leader's stream of updates, and counts its chunks as progress.
 
         A header that names shards has no chunks after it. The caller must `fetch` that update.
@@ -350,9 +348,7 @@ class Routes:
     ) -> RangeUpdate:
         """Tries the shard, then the leader, and after a pause both again, without a limit."""
 
-        def watch(
-            transport: Transport, striping: Striping
-        ) -> AsyncGenerator[pb.WatchResponse, None]:
+        def watch(transport: Transport, striping: Striping) -> AsyncGenerator[pb.WatchResponse]:
             fp32_bytes = 4 * part.num_elements
             return striped_watch.watch(transport, request, fp32_bytes, striping)
 
@@ -377,7 +373,7 @@ class Routes:
 
     async def _receive(
         self,
-        stream: AsyncGenerator[pb.WatchResponse, None],
+        stream: AsyncGenerator[pb.WatchResponse],
         part: Range,
         request: pb.FetchRangeRequest,
         patience_s: float | None,

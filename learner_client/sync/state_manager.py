@@ -22,8 +22,6 @@ comes from *discarded* rounds, and is neither checkpointed nor donated until `be
 to load the snapshot's state. The run's `Origin` names the snapshot that it last went back to.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Callable, Mapping

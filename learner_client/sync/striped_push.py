@@ -6,8 +6,6 @@ more. The main stream stays open until the stripes are confirmed, and repeats th
 unconfirmed stripe. A lost stripe therefore does not fail the push.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Iterator
 from dataclasses import dataclass, field
@@ -119,7 +117,7 @@ class _StripedPush:
                 extra.num_pushes -= 1
             await cancel(*self._stripes)
 
-    async def _main_requests(self) -> AsyncGenerator[pb.PushRequest, None]:
+    async def _main_requests(self) -> AsyncGenerator[pb.PushRequest]:
         yield pb.PushRequest(header=self._header)
         if self._first_bytes:
             yield self._build_chunk(self._header.offset_bytes, self._first_bytes)
@@ -147,7 +145,7 @@ class _StripedPush:
             stripe.unconfirmed.clear()
             stripe.extra.record_success()
 
-    async def _stripe_requests(self, stripe: _Stripe) -> AsyncGenerator[pb.PushRequest, None]:
+    async def _stripe_requests(self, stripe: _Stripe) -> AsyncGenerator[pb.PushRequest]:
         main = self._header
         yield pb.PushRequest(
             header=pb.PushHeader(

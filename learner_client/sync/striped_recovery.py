@@ -5,8 +5,6 @@ striped too, so that it cannot crowd them out on a busy link. It has its own con
 pushes do not queue behind it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing, asynccontextmanager
@@ -26,8 +24,8 @@ from learner_client.state.grants import Grant
 from learner_client.sync.link import LearnerLink
 from learner_client.transport.tasks import cancel
 
-Requests = AsyncGenerator[pb.RecoverRequest, None]
-Responses = AsyncGenerator[pb.RecoverResponse, None]
+Requests = AsyncGenerator[pb.RecoverRequest]
+Responses = AsyncGenerator[pb.RecoverResponse]
 
 
 async def receive(link: LearnerLink, grant: Grant, requests: Requests) -> Responses:

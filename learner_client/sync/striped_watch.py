@@ -5,8 +5,6 @@ the main stream and the stripes in turn. Reading the streams in the same rotatio
 without a buffer.
 """
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import itertools
@@ -35,7 +33,7 @@ async def watch(
     request: pb.WatchRequest | pb.FetchRangeRequest,
     largest_bytes: int,
     striping: Striping = DIRECT,
-) -> AsyncGenerator[pb.WatchResponse, None]:
+) -> AsyncGenerator[pb.WatchResponse]:
     """Watches or fetches a range, with stripes if they speed up an update of ``largest_bytes``.
 
     Raises:
@@ -67,8 +65,8 @@ async def watch(
 
 
 async def _read_in_turns(
-    header: pb.UpdateHeader, main: AsyncGenerator[pb.WatchResponse, None], stripes: DownloadStripes
-) -> AsyncGenerator[pb.WatchResponse, None]:
+    header: pb.UpdateHeader, main: AsyncGenerator[pb.WatchResponse], stripes: DownloadStripes
+) -> AsyncGenerator[pb.WatchResponse]:
     """Yields the chunks of one update. The caller validates them."""
     loop = asyncio.get_running_loop()
     turns = itertools.cycle([0, *header.stripes])  # 0 is the main stream.

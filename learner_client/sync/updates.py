@@ -8,8 +8,6 @@ A fragment's digest combines the digests of its slabs, so each range can be appl
 independently.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple

@@ -5,8 +5,6 @@ are sent in order, the second push still ends at the same time, and it keeps the
 first round merges.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator

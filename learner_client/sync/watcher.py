@@ -10,8 +10,6 @@ The watcher runs in the background event loop, and computes in threads. The conn
 is done once training may start.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
@@ -19,7 +17,7 @@ import threading
 from collections.abc import AsyncGenerator, Callable, Coroutine, Mapping
 from contextlib import aclosing
 from functools import partial
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from decoupled_diloco.codecs import MAX_CHUNK_BYTES
 from decoupled_diloco.compat.wire import with_flags
@@ -56,8 +54,7 @@ _STREAM_BROKEN: Final = frozenset(
 
 Held = dict[int, tuple[Version, Published]]
 
-T = TypeVar("T")
-Responses = AsyncGenerator[pb.WatchResponse, None]
+Responses = AsyncGenerator[pb.WatchResponse]
 
 _END: Final = object()
 
@@ -121,7 +118,7 @@ async def skip_outdated(responses: Responses) -> Responses:
         await cancel(reading)
 
 
-class Prefetcher(Generic[T]):
+class Prefetcher[T]:
     """Reads one watch stream a message ahead of its consumer.
 
     Args:

@@ -10,8 +10,6 @@ permanent error reaches the training thread, for example when a newer incarnatio
 one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
@@ -439,7 +437,7 @@ class Worker:
 
     async def _report_requests(
         self, link: LearnerLink, grant: Grant, stream_token: object
-    ) -> AsyncGenerator[synchronizer_pb2.ReportRequest, None]:
+    ) -> AsyncGenerator[synchronizer_pb2.ReportRequest]:
         """Yields a hello, and then notices and step reports, with heartbeats in between.
 
         It ends once ``stream_token`` belongs to an old stream, so that a dead call cannot consume

@@ -5,12 +5,11 @@
 Only safetensors are read, and no code of a repository is run.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 from typing import ClassVar, Final
 
+from decoupled_diloco import presence
 from decoupled_diloco.errors import Reason, UsageError
 from learner_client.train.hub import read_object
 from learner_client.train.settings import TrainSettings
@@ -49,7 +48,7 @@ def architecture_for(trainer: TrainSettings, data: Path) -> Architecture:
             are too long for it, CONFIG_INVALID if it is damaged.
     """
     path = data / MODEL_FOLDER / ORIGIN_FILE
-    origin = read_object(path) if path.is_file() else {}
+    origin = read_object(path) if presence.is_file(path) else {}
     if (origin.get("model"), origin.get("init_from")) != (trainer.model, trainer.init_from):
         raise UsageError(
             Reason.CONFIG_CONFLICT,

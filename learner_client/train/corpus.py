@@ -7,8 +7,6 @@ A Hugging Face model adds ``model/`` (see ``architecture``). The folder appears 
 The hash covers tokens, tokenizer and format, not the paths.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import hashlib
 import json
@@ -24,6 +22,7 @@ from typing import Any, Final
 import numpy as np
 import numpy.typing as npt
 
+from decoupled_diloco import presence
 from decoupled_diloco.config.tables import from_table
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.files import fsync_path, storage_errors
@@ -201,7 +200,9 @@ def new_corpus(destination: Path) -> Iterator[Path]:
 
 
 def _refuse_occupied(destination: Path) -> None:
-    occupied = any(destination.iterdir()) if destination.is_dir() else destination.exists()
+    occupied = (
+        any(destination.iterdir()) if presence.is_dir(destination) else presence.exists(destination)
+    )
     if occupied:
         raise UsageError(
             Reason.CONFIG_CONFLICT,

@@ -13,8 +13,6 @@ order.
 An indexed corpus has an order of its own in both modes; see ``tokens.mixture``.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 

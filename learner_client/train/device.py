@@ -1,7 +1,5 @@
 """Selects the trainer's device and precision."""
 
-from __future__ import annotations
-
 import torch
 
 from decoupled_diloco.errors import Reason, UsageError

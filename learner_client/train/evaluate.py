@@ -1,7 +1,5 @@
 """Held-out loss, and the accuracy on images."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

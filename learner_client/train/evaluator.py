@@ -1,7 +1,5 @@
 """The evaluator, which measures a run's published model and exports it at the end."""
 
-from __future__ import annotations
-
 import dataclasses
 import logging
 import os
@@ -12,6 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from typing import Final
 
+from decoupled_diloco import presence
 from decoupled_diloco.config.fields import settings_of
 from decoupled_diloco.errors import EXIT_OK, EXIT_TERMINATED, DilocoError, Reason, UsageError
 from decoupled_diloco.security.settings import SecuritySettings
@@ -230,7 +229,9 @@ def run_evaluator(settings: EvaluatorSettings, stop: StopRequest) -> int:
     # A one-off export may run beside the evaluator, and each journal needs a single writer.
     name = "export" if settings.once else "evaluator"
     path = settings.run_dir / "metrics" / f"{name}.jsonl"
-    seed_known = path.exists() and '"kind": "evaluation"' in path.read_text(errors="replace")
+    seed_known = presence.exists(path) and '"kind": "evaluation"' in path.read_text(
+        errors="replace"
+    )
     with closing(Journal(path)) as metrics:
         metrics.write("start", pid=os.getpid())
         run = wait_for_settings(

@@ -6,8 +6,6 @@ keeps its architecture. Only ``load_model`` can read a vision model. The extra k
 the run's metadata.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 from collections.abc import Mapping
@@ -20,6 +18,7 @@ import safetensors
 import safetensors.torch
 import torch
 
+from decoupled_diloco import presence
 from decoupled_diloco.config.tables import from_table
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.files import make_private_folder, storage_errors, write_atomically, write_file
@@ -125,7 +124,7 @@ def _origin_of(config: bytes) -> tuple[object, object] | None:
     try:
         metadata = json.loads(config)[_SECTION]["metadata"]
         return metadata["run_id"], metadata["corpus_hash"]
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         return None
 
 
@@ -145,7 +144,7 @@ def describe_model(
             tokenizer.save(directory)
         if isinstance(config, Architecture):
             values = read_object(config.folder / CONFIG_FILE)
-            if (config.folder / GENERATION_FILE).is_file():
+            if presence.is_file(config.folder / GENERATION_FILE):
                 shutil.copyfile(config.folder / GENERATION_FILE, directory / GENERATION_FILE)
         else:
             values = _for_transformers(config)
@@ -199,7 +198,7 @@ def load_model(directory: Path) -> LoadedModel:
         DilocoError: STORAGE_FAILED.
     """
     for name in (CONFIG_FILE, MODEL_FILE):
-        if not (directory / name).is_file():
+        if not presence.is_file(directory / name):
             raise UsageError(
                 Reason.RUN_NOT_FOUND,
                 f"no exported model in {directory}: {name} is missing; "

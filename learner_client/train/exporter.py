@@ -1,7 +1,5 @@
 """The evaluator's job in a run of a user's own model, which it can export but not evaluate."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

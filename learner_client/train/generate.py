@@ -1,7 +1,5 @@
 """Samples text from a model."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

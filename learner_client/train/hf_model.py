@@ -1,7 +1,5 @@
 """Builds a causal language model with transformers, for the shipped trainer."""
 
-from __future__ import annotations
-
 import os
 import tempfile
 from collections.abc import Iterator

@@ -1,13 +1,12 @@
 """Finds the files of a Hugging Face model or tokenizer, in a folder or on the hub."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Any, Final
 
+from decoupled_diloco import presence
 from decoupled_diloco.errors import Reason, UsageError
 
 _HUB_NAME: Final = re.compile(r"\w[\w.-]*(/\w[\w.-]*)?")
@@ -26,12 +25,12 @@ def find_files(setting: str, source: str, names: Iterable[str]) -> dict[str, Pat
         UsageError: CONFIG_INVALID if the source does not exist or cannot be downloaded.
     """
     folder = Path(source).expanduser()
-    if folder.is_dir():
-        return {name: folder / name for name in names if (folder / name).is_file()}
-    if folder.is_file():
+    if presence.is_dir(folder):
+        return {name: folder / name for name in names if presence.is_file(folder / name)}
+    if presence.is_file(folder):
         raise invalid_source(setting, source, f"is a file; give its folder, {folder.parent}")
     source = _HUB_PAGE.sub(r"\1", source)
-    if folder.exists() or source.endswith(".json") or not _HUB_NAME.fullmatch(source):
+    if presence.exists(folder) or source.endswith(".json") or not _HUB_NAME.fullmatch(source):
         raise invalid_source(
             setting, source, "is neither a folder nor a name on the Hugging Face hub"
         )

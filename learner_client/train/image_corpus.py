@@ -4,8 +4,6 @@ The folder is that of ``corpus``. Its two files hold one record per image: the p
 with channels last, and then the label.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Labelled images to train on: scikit-learn's digits, or ``.npz`` files of your own."""
 
-from __future__ import annotations
-
 import zipfile
 import zlib
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The models' layers: attention, dense and sparse feed-forward layers, and the block."""
 
-from __future__ import annotations
-
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
@@ -152,7 +150,8 @@ class Block(nn.Module):
         self, x_BTD: Tensor, rotary: Rotary | None, balance_losses: list[Tensor] | None
     ) -> Tensor:
         """Maps ``[B, T, D]`` to ``[B, T, D]``; see `MixtureOfExperts` for ``balance_losses``."""
-        x_BTD = x_BTD + self.self_attn(self.input_layernorm(x_BTD), rotary)
+        attended_BTD: Tensor = self.self_attn(self.input_layernorm(x_BTD), rotary)
+        x_BTD = x_BTD + attended_BTD
         normed = self.post_attention_layernorm(x_BTD)
         out_BTD: Tensor = (
             self.block_sparse_moe(normed, balance_losses) if self.is_sparse else self.mlp(normed)

@@ -1,7 +1,5 @@
 """The shipped trainer: an ordinary PyTorch loop inside a `Learner`."""
 
-from __future__ import annotations
-
 import logging
 import os
 import time

@@ -8,8 +8,6 @@ Parameters are always fp32; bf16 means autocast for the compute (see
 differences.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

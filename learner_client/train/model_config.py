@@ -1,7 +1,5 @@
 """The shape of a model."""
 
-from __future__ import annotations
-
 import dataclasses
 from dataclasses import dataclass
 from pathlib import Path

@@ -1,13 +1,12 @@
 """Fetches a Hugging Face model and writes it into the data folder of a run."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final
 
+from decoupled_diloco import presence
 from decoupled_diloco.errors import Reason, UsageError
 from learner_client.train.architecture import (
     CONFIG_FILE,
@@ -41,11 +40,16 @@ class ModelSource:
         setting = "model" if trainer.model else "init_from"
         source = trainer.architecture
         path = Path(source).expanduser()
-        if source.lower() in PRESETS and not path.exists():
+        if source.lower() in PRESETS and not presence.exists(path):
             raise invalid_source(setting, source, f"is a preset; give --preset {source} instead")
         hf_model.import_transformers()
         names = (CONFIG_FILE, GENERATION_FILE)
-        is_config = path.is_file() and path.suffix not in {".safetensors", ".bin", ".pt", ".gguf"}
+        is_config = presence.is_file(path) and path.suffix not in {
+            ".safetensors",
+            ".bin",
+            ".pt",
+            ".gguf",
+        }
         self._files = {CONFIG_FILE: path} if is_config else find_files(setting, source, names)
         if CONFIG_FILE not in self._files:
             raise invalid_source(setting, source, f"has no {CONFIG_FILE}; give a model's folder")

@@ -1,7 +1,5 @@
 """The inner optimizer, AdamW or Muon with AdamW, and its learning rate at each global step."""
 
-from __future__ import annotations
-
 import inspect
 import math
 from dataclasses import replace
@@ -11,7 +9,6 @@ import torch
 from torch import nn
 from torch.optim import AdamW, Optimizer
 
-from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.settings import RunSettings
 from learner_client.model.devices import has_streams
 from learner_client.train.device import compute_precision
@@ -126,12 +123,6 @@ def build_optimizer(model: nn.Module, settings: TrainSettings) -> Optimizer:
 
 
 def _muon_parameters(model: nn.Module) -> list[nn.Parameter]:
-    if not hasattr(torch.optim, "Muon"):
-        raise UsageError(
-            Reason.CONFIG_INVALID,
-            f"inner_optimizer is 'muon', which PyTorch {torch.__version__} does not have; "
-            "install 2.9 or later, or use 'adamw'",
-        )
     if isinstance(model, HFModel):
         return model.hidden_matrices()
     layers = [x for x in model.modules() if isinstance(x, Attention | SwiGLU | Expert)]

@@ -1,7 +1,5 @@
 """Uses a corpus that was prepared elsewhere, in a shared folder or in object storage."""
 
-from __future__ import annotations
-
 import dataclasses
 import os
 import shutil

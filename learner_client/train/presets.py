@@ -1,7 +1,5 @@
 """Models by name: dense text, mixture of experts, vision."""
 
-from __future__ import annotations
-
 import difflib
 from dataclasses import dataclass, replace
 from typing import Final

@@ -4,8 +4,6 @@ The topics of ``pydoc_data`` and the docstrings of the standard library, read fr
 with ``ast``; no module is imported, so nothing runs and the order is always the same.
 """
 
-from __future__ import annotations
-
 import ast
 import inspect
 import os
@@ -84,7 +82,7 @@ def _tree(path: Path) -> ast.Module | None:
         with tokenize.open(path) as file, warnings.catch_warnings():
             warnings.simplefilter("ignore")
             return ast.parse(file.read())
-    except (OSError, SyntaxError, ValueError):
+    except OSError, SyntaxError, ValueError:
         return None
 
 

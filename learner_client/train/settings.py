@@ -1,7 +1,5 @@
 """The shipped trainer's settings. The synchronizer serves them to every learner of a run."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 from collections.abc import Mapping

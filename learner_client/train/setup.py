@@ -1,7 +1,5 @@
 """Builds the corpus and model from a run's settings, for both learners and the evaluator."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 

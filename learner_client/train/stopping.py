@@ -1,7 +1,5 @@
 """Handles stop signals. A training loop finishes its step, and start-up exits at once."""
 
-from __future__ import annotations
-
 import signal
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tokenizers: raw UTF-8 bytes by default, a Hugging Face ``tokenizer.json`` as an extra."""
 
-from __future__ import annotations
-
 import functools
 import hashlib
 import json
@@ -12,6 +10,7 @@ from typing import Any, Final
 import numpy as np
 import numpy.typing as npt
 
+from decoupled_diloco import presence
 from decoupled_diloco.errors import Reason, UsageError
 from learner_client.train.hub import find_files, invalid_source, read_object
 
@@ -222,7 +221,7 @@ def build_tokenizer(setting: str) -> Tokenizer:
     if setting.strip().lower() in {BYTES, "byte"}:
         return ByteTokenizer()
     path = Path(setting).expanduser()
-    if path.is_file() or path.suffix == ".json":
+    if presence.is_file(path) or path.suffix == ".json":
         return HFTokenizer(path)
     files = find_files("tokenizer", setting, (TOKENIZER_FILE, *_COMPANIONS))
     if TOKENIZER_FILE not in files:

@@ -1,7 +1,5 @@
 """The interface between the library and the network."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, AsyncIterator
 from typing import Protocol
 
@@ -25,16 +23,16 @@ class Transport(Protocol):
 
     def report(
         self, requests: AsyncIterator[pb.ReportRequest]
-    ) -> AsyncGenerator[pb.ReportResponse, None]:
+    ) -> AsyncGenerator[pb.ReportResponse]:
         """Opens the report stream."""
 
     async def push(self, requests: AsyncIterator[pb.PushRequest]) -> pb.PushResponse:
         """Sends one outer gradient; the answer may come before all was sent."""
 
-    def watch(self, request: pb.WatchRequest) -> AsyncGenerator[pb.WatchResponse, None]:
+    def watch(self, request: pb.WatchRequest) -> AsyncGenerator[pb.WatchResponse]:
         """Opens the stream of updates."""
 
-    def fetch_range(self, request: pb.FetchRangeRequest) -> AsyncGenerator[pb.WatchResponse, None]:
+    def fetch_range(self, request: pb.FetchRangeRequest) -> AsyncGenerator[pb.WatchResponse]:
         """Opens the stream of the updates of one range or part."""
 
     async def offer_stripes(self, request: pb.OfferStripesRequest) -> pb.OfferStripesResponse:
@@ -53,7 +51,7 @@ class Transport(Protocol):
 
     def recover(
         self, requests: AsyncIterator[pb.RecoverRequest]
-    ) -> AsyncGenerator[pb.RecoverResponse, None]:
+    ) -> AsyncGenerator[pb.RecoverResponse]:
         """Opens a recovery, as its recipient or as a donor."""
 
     async def leave(self, request: pb.LeaveRequest) -> pb.LeaveResponse:
@@ -66,7 +64,7 @@ class Transport(Protocol):
 
     def fetch_buffers(
         self, request: buffers_pb2.FetchBuffersRequest
-    ) -> AsyncGenerator[buffers_pb2.FetchBuffersResponse, None]:
+    ) -> AsyncGenerator[buffers_pb2.FetchBuffersResponse]:
         """Opens the stream of the run's buffers."""
 
     async def aclose(self) -> None:

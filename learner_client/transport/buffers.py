@@ -1,7 +1,5 @@
 """The two calls that carry a model's persistent buffers."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncIterator
 

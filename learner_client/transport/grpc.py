@@ -1,10 +1,7 @@
 """The gRPC transport. Control calls have their own connection, so payloads never delay them."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from functools import partial
-from typing import TypeVar
 
 from decoupled_diloco.compat import watch
 from decoupled_diloco.compat.wire import refuse_older_server
@@ -24,8 +21,6 @@ from decoupled_diloco.rpc.tensor_lists import packed, unpacked
 from decoupled_diloco.security.credentials import PLAINTEXT, Security
 from decoupled_diloco.v1 import admin_pb2, buffers_pb2
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
-
-T = TypeVar("T")
 
 
 class GrpcTransport:
@@ -99,7 +94,7 @@ class GrpcTransport:
 
     def report(
         self, requests: AsyncIterator[pb.ReportRequest]
-    ) -> AsyncGenerator[pb.ReportResponse, None]:
+    ) -> AsyncGenerator[pb.ReportResponse]:
         """See ``Transport``."""
         return self._control.stream(lambda link: link.synchronizer.Report(requests))
 
@@ -107,11 +102,11 @@ class GrpcTransport:
         """See ``Transport``. The caller sets the deadline, because it knows the size."""
         return await self._bulk.ask(lambda link: link.synchronizer.Push(requests))
 
-    def watch(self, request: pb.WatchRequest) -> AsyncGenerator[pb.WatchResponse, None]:
+    def watch(self, request: pb.WatchRequest) -> AsyncGenerator[pb.WatchResponse]:
         """See ``Transport``."""
         return self._bulk.stream(lambda link: link.synchronizer.Watch(request))
 
-    def fetch_range(self, request: pb.FetchRangeRequest) -> AsyncGenerator[pb.WatchResponse, None]:
+    def fetch_range(self, request: pb.FetchRangeRequest) -> AsyncGenerator[pb.WatchResponse]:
         """See ``Transport``."""
         responses = self._bulk.stream(lambda link: link.synchronizer.FetchRange(request))
         return watch.stream(responses, request, self.watch)
@@ -144,7 +139,7 @@ class GrpcTransport:
 
     def recover(
         self, requests: AsyncIterator[pb.RecoverRequest]
-    ) -> AsyncGenerator[pb.RecoverResponse, None]:
+    ) -> AsyncGenerator[pb.RecoverResponse]:
         """See ``Transport``."""
         self._recovery = self._recovery or self._open_bulk()
         return self._recovery.stream(lambda link: link.synchronizer.Recover(requests))
@@ -163,7 +158,7 @@ class GrpcTransport:
 
     def fetch_buffers(
         self, request: buffers_pb2.FetchBuffersRequest
-    ) -> AsyncGenerator[buffers_pb2.FetchBuffersResponse, None]:
+    ) -> AsyncGenerator[buffers_pb2.FetchBuffersResponse]:
         """See ``Transport``."""
         return self._bulk.stream(lambda link: link.synchronizer.FetchBuffers(request))
 
@@ -182,7 +177,7 @@ class GrpcTransport:
                 lambda link: refuse_older_server(link.channel, "the synchronizer")
             )
 
-    async def _greet(self, call: Callable[[ChannelStubs], Awaitable[T]]) -> T:
+    async def _greet[T](self, call: Callable[[ChannelStubs], Awaitable[T]]) -> T:
         """Makes a call that leaders and standbys implement."""
         try:
             return await self._control.ask(call)

@@ -4,8 +4,6 @@ Learners and observers both use it. ``core.leadership`` makes the decisions, and
 the network calls.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
@@ -399,7 +397,7 @@ class LeaderSearch:
         try:
             async with self._runtime.limit(_ASK_INTERVAL_S):
                 await self.transport.get_run(run_request())
-        except (TimeoutError, DilocoError):
+        except TimeoutError, DilocoError:
             return True
         return False
 

@@ -1,7 +1,5 @@
 """Fetches a run's settings without joining it, for example to build the model."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -1,15 +1,10 @@
 """The clock, randomness and threading of the background work, replaceable in tests."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
 def _loop_time() -> float:
@@ -37,7 +32,7 @@ class Runtime:
     has_time: bool = True
     has_threads: bool = True
 
-    async def offload(self, work: Callable[[], T]) -> T:
+    async def offload[T](self, work: Callable[[], T]) -> T:
         """Runs blocking work in a thread, or inline if ``has_threads`` is False."""
         if self.has_threads:
             return await asyncio.to_thread(work)

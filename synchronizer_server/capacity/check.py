@@ -3,8 +3,6 @@
 Only a model that cannot fit is refused. Between the least and the usual need there is a warning.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Iterator, Sequence

@@ -5,8 +5,6 @@ formats. `PROCESS_BYTES`, `SPARE_BYTES` and `CPU_NS` come from `make bench-cost`
 classic, and each outer optimizer states its own. A test compares all with their recorded results.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Final
 

@@ -4,8 +4,6 @@ The *load* is the time that flattening takes, as a share of the time between two
 from the unit costs and is never measured, so a busy hub trains the same model as an idle one.
 """
 
-from __future__ import annotations
-
 import math
 import statistics
 from typing import Final, NamedTuple

@@ -8,8 +8,6 @@ Format 3 lacks the keys ``accounts`` and ``extensions``. From release 0.5.0 on, 
 - ``"run extensions {...}"`` spells out the JSON of the extensions.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Completes the settings that earlier releases stored."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Any, Final
 

@@ -15,8 +15,6 @@ the leader, even if their tensors go to shards or a relay. A report costs consta
 costs constant time per learner that has not departed.
 """
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Callable, ItemsView
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The ``auto`` codec: picks the most exact codec that a link can carry in time."""
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ Implausible counters are clamped, never refused. Reports use a separate connecti
 late or be lost, so an honest learner can be slightly ahead of its reports.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import math
 import statistics

@@ -1,7 +1,5 @@
 """The local steps of one process that have reached at least one fragment."""
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
 from operator import itemgetter

@@ -5,8 +5,6 @@ pushes that follow an outage, and on the noisy mean that results when only a sma
 is left. See docs/outer-optimizers.md#damping.
 """
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections.abc import Iterable

@@ -6,8 +6,6 @@ round can then change what a record says of it. Rounds visit only the other, *re
 all records share one table of the departed. Any news of a learner makes it recent again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Final

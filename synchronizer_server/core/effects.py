@@ -4,8 +4,6 @@ The order guarantees that an accepted push is accumulated before its round is me
 round is persisted before it is published. Every later request sees the whole published round.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import StrEnum

@@ -23,8 +23,6 @@ A leader renews its lease at every poll. It steps down when it learns of a highe
 the lease store is silent; `core.replication` decides whether it may publish meanwhile.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace

@@ -3,8 +3,6 @@
 Events from a learner name its incarnation, so that messages from earlier incarnations are fenced.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 

@@ -5,8 +5,6 @@ the earlier of their two ends. A record's versions show only its last rounds. Ea
 therefore notes where the term before it ended, as Kafka does with its leader epochs.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Final
 

@@ -14,8 +14,6 @@ or wait for a disk that never answers. One rule covers all such faults:
 The usual election follows, so a wrong verdict costs a failover and never a round.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ token budget therefore gets further rounds. A length in global steps keeps its n
 its last sync is *put off* instead: the learners first train the steps of those rounds.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from decoupled_diloco.settings import RunSettings

@@ -1,7 +1,5 @@
 """The recent versions of each fragment, and the learners merged into them."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Sequence
 from enum import StrEnum

@@ -10,8 +10,6 @@ Under ``classic``, a spared learner loses most of its work. If many of the learn
 links, rounds of that recipe therefore wait for them.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Iterable, Sequence

@@ -4,8 +4,6 @@ The norm after n inner steps grows like the length of a random walk: about sqrt(
 independent, and at most n if they agree. Norms are therefore compared after division by sqrt(n).
 """
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections import deque

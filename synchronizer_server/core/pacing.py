@@ -3,8 +3,6 @@
 The grace window is Eq. 3 in section 3.2 of the paper.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final

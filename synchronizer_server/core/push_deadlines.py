@@ -20,8 +20,6 @@ could move a deadline:
   too, because a simple learner takes no step until it has the answer.
 """
 
-from __future__ import annotations
-
 import math
 import statistics
 from dataclasses import dataclass

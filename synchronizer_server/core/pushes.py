@@ -19,8 +19,6 @@ arrive late, twice, or after its round has ended. The first answer for each key 
 repeated, so that the learner and the leader agree on which steps are merged.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from dataclasses import dataclass, field
 from typing import Final

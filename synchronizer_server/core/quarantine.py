@@ -4,8 +4,6 @@ Only consecutive failures count, and only if the learner caused them: invalid co
 that never arrive. A late push, a declined pull or an older base is normal in a healthy fleet.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

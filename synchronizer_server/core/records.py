@@ -4,14 +4,12 @@ A record fully describes the run after a round: the version vector, the contribu
 counters, shards and data leases that a restart needs. It holds no tensors and no file names.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections import ChainMap
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from functools import cached_property
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from decoupled_diloco.values.canonical import canonical_json
 from decoupled_diloco.values.frequent import frequent
@@ -19,7 +17,6 @@ from decoupled_diloco.values.versions import Incarnation, Version
 from synchronizer_server.core.data.records import DataRecord, MarkRecord
 from synchronizer_server.core.strict_json import form_of
 
-T = TypeVar("T")
 LossRows = tuple[tuple[int, int, float | None, int], ...]
 
 
@@ -213,5 +210,5 @@ class RoundRecord:
         return len(self.data.sources) > 1 or self.data.sources[0].num_issued > 0
 
 
-def _both(first: Mapping[str, T], second: Mapping[str, T]) -> Mapping[str, T]:
+def _both[T](first: Mapping[str, T], second: Mapping[str, T]) -> Mapping[str, T]:
     return ChainMap(first, second)  # type: ignore[arg-type]  # It is only read.

@@ -16,8 +16,6 @@ Behind a relay, only a site's first learner fetches the state over the site's li
 and then recover from that learner.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass, field

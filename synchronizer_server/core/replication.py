@@ -19,8 +19,6 @@ listed stores lack, so nothing is served until the lease store confirms a set fo
 set is written only after our store has begun the term, so the others can still lead if it fails to.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection
 from dataclasses import dataclass, field

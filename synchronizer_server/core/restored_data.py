@@ -1,7 +1,5 @@
 """The state of the leased data with which a run continues after a snapshot is restored."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 

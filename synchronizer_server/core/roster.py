@@ -19,8 +19,6 @@ without a new step until its work is in every fragment, which is its *last sync*
 All times come from the synchronizer's monotonic clock.
 """
 
-from __future__ import annotations
-
 import bisect
 import dataclasses
 from collections import deque

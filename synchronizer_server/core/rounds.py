@@ -8,8 +8,6 @@ PUBLISHED. `scheduler` decides when each transition happens.
 The transition table is the specification: any pair that it lacks is illegal.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Final

@@ -20,8 +20,6 @@ accepted. Only the newest rounds are ever abandoned, when the run ends, the lead
 last sync is put off; see `length`.
 """
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections.abc import Collection

@@ -11,8 +11,6 @@ If a learner joins with merged versions before step 3, the run exists but its st
 is then forbidden, because it would silently restart the training.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Judges whether waiting for one process, such as a standby or a shard, slows the rounds."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from itertools import pairwise

@@ -4,8 +4,6 @@ The run's length may be unknown, so both rules look only at its past. Snapshots 
 the run is young, and the older ones are thinned out, so that a few of them span all of it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

@@ -17,8 +17,6 @@ The synchronizer's state alone makes a valid snapshot: a learner that is left ou
 one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 

@@ -8,8 +8,6 @@ A learner copies before it knows how long its next step will take. The span ther
 long steps too, if they recur, as with a data loader that stalls or with batches of mixed length.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from dataclasses import dataclass, field

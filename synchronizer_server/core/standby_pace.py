@@ -9,8 +9,6 @@ rounds then keep their pace. The in-sync set does not change for a trial. The pa
 attempt doubles with each failure.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, field
 from typing import Final

@@ -1,7 +1,5 @@
 """The shared state on which all components of the core act."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace

@@ -5,15 +5,13 @@ have forms of our own, because msgspec accepts repeated, unknown and omitted key
 incarnations, digests and numbers differently from the records that are stored.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import re
 from collections.abc import Callable, Mapping
 from functools import cache
 from types import UnionType
-from typing import Annotated, Any, Final, NamedTuple, TypeVar, get_args, get_origin, get_type_hints
+from typing import Annotated, Any, Final, NamedTuple, get_args, get_origin, get_type_hints
 
 import msgspec
 
@@ -23,7 +21,6 @@ from decoupled_diloco.values.versions import DIGEST_BYTES
 _MAX_INTEGER: Final = 2**63 - 1
 _DIGEST: Final = re.compile(f"[0-9a-f]{{{2 * DIGEST_BYTES}}}")
 
-T = TypeVar("T")
 Count = Annotated[int, msgspec.Meta(ge=0, le=_MAX_INTEGER)]
 
 
@@ -57,7 +54,7 @@ def corrupt(where: str, what: str) -> DilocoError:
     return DilocoError(Reason.STORE_CORRUPT, f"{where}: {what}", field=where)
 
 
-def convert(value: object, kind: type[T], where: str) -> T:
+def convert[T](value: object, kind: type[T], where: str) -> T:
     """Returns a JSON value as this type. Raises ``STORE_CORRUPT``, naming ``where``."""
     try:
         return msgspec.convert(value, kind)
@@ -110,7 +107,7 @@ def take(left: dict[str, object], key: str, form: JsonForm, where: str) -> Any: 
     return form.read(left.pop(key), f"{where}.{key}")
 
 
-def expect(value: object, kind: type[T], name: str, where: str) -> T:
+def expect[T](value: object, kind: type[T], name: str, where: str) -> T:
     """Returns a value that has exactly this type, which the error calls ``name``."""
     if type(value) is not kind:
         raise corrupt(where, f"expected {name}, found {type(value).__name__}")

@@ -10,8 +10,6 @@ advance. The shell executes the effects in order, reports their results as furth
 a `Tick` if no event comes before `SynchronizerCore.wake_at`.
 """
 
-from __future__ import annotations
-
 import math
 
 from decoupled_diloco.errors import Reason

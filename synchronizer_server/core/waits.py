@@ -1,7 +1,5 @@
 """Describes the core's current waits for the log, the status page and the metrics."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import Final

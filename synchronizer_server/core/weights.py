@@ -1,7 +1,5 @@
 """The weight of a contribution in its round's merge."""
 
-from __future__ import annotations
-
 import math
 from functools import lru_cache
 from typing import Final, NamedTuple

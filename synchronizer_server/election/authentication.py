@@ -4,8 +4,6 @@ Every learner knows the signed leadership claim and could replay it. The signatu
 fresh nonce, so each is valid for only one stream or one status request.
 """
 
-from __future__ import annotations
-
 import secrets
 from dataclasses import dataclass
 from pathlib import Path

@@ -6,8 +6,6 @@ waits in `until` for the role to change. Once elected, it calls `on_term_begun` 
 term, and `give_up` when it cannot or must stop. Claims arrive at any time through `on_claim`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random

@@ -1,7 +1,5 @@
 """Queries the run's other synchronizers for their role and position."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Collection, Sequence

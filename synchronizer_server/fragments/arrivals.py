@@ -5,8 +5,6 @@ shard as one range, and from an island in one part per rank. A payload counts on
 is there and matches its digest.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """Adapts to each link: chooses ``auto`` codecs and chunk sizes, and skips needless zstd."""
 
-from __future__ import annotations
-
 import time
 import timeit
 from collections.abc import Callable, Iterable

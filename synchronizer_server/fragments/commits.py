@@ -1,7 +1,5 @@
 """Writes the records of merged rounds, and publishes them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field

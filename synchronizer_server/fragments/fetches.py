@@ -1,7 +1,5 @@
 """Answers the fetch of a range or of a part, at a shard, a relay or a leader without shards."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Sequence
 from dataclasses import replace
 from functools import lru_cache, partial
@@ -80,7 +78,7 @@ async def cut_to(
 
 async def messages_of(
     update: Update, max_chunk_bytes: int, stripes: WatchStripes
-) -> AsyncGenerator[pb.WatchResponse, None]:
+) -> AsyncGenerator[pb.WatchResponse]:
     """Yields the header and the chunks of one result of `updates_for`."""
     chunk_bytes = agreed_chunk_bytes(max_chunk_bytes)
     header = pb.UpdateHeader(

@@ -1,7 +1,5 @@
 """Keeps the published copies that readers still need, after later rounds have replaced them."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import shutil

@@ -4,8 +4,6 @@ Everything here runs on the tensor runner, one job at a time in the order of the
 That order is the order of the fp32 sums.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Callable, Collection, Sequence

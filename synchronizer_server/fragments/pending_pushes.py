@@ -1,7 +1,5 @@
 """Tracks the pushes in flight, with their staged bytes and their answers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Iterator

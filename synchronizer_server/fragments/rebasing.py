@@ -1,7 +1,5 @@
 """Moves a push from an older base onto the published version, on the leader or on a shard."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 

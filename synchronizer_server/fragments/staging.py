@@ -5,8 +5,6 @@ parts. `decode_payload` checks all these forms and returns them as one list. Whi
 carries a payload, a range or a part, `receive` reads it.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import Final

@@ -1,7 +1,5 @@
 """The published versions, and the updates that are retained for watchers that lag behind."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass

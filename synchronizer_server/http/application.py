@@ -1,7 +1,5 @@
 """The routes of the status page. All are read-only and accept only GET and HEAD."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -146,7 +144,7 @@ class Pages:
             raise web.HTTPMisdirectedRequest(text="use the host name localhost or 127.0.0.1")
         try:
             return await handler(request)
-        except (web.HTTPException, ConnectionError):
+        except web.HTTPException, ConnectionError:
             raise
         except Exception as error:
             if _is_starting(error):

@@ -1,7 +1,5 @@
 """Collects the data of the status page and encodes it as the object at ``/status.json``."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 from collections.abc import Callable

@@ -4,14 +4,12 @@ Sampling runs in the event loop that serves learners, so the cost of one sample 
 before the next.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 import zlib
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from synchronizer_server.http.facts import Sources, sample
 from synchronizer_server.http.metrics import Exposition
@@ -20,8 +18,6 @@ _MAX_LOAD: Final = 0.05
 """Maximum share of event loop time for frames, and likewise for scrapes."""
 _MAX_BYTES_PER_S: Final = 1_000_000
 """Maximum data rate to one viewer."""
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,7 +45,7 @@ def pack(text: bytes) -> bytes:
     return packer.compress(text) + packer.flush(zlib.Z_FULL_FLUSH)
 
 
-Finish = Callable[[float], tuple[T, float]]
+type Finish[T] = Callable[[float], tuple[T, float]]
 """Given the shortest pause in seconds, returns a value and the pause that must follow it."""
 
 
@@ -73,7 +69,7 @@ def sample_metrics(sources: Sources) -> Finish[Exposition]:
     return lambda least_s: (render(), least_s)
 
 
-class Feed(Generic[T]):
+class Feed[T]:
     """Builds a value when a client needs one, and shares it with the others.
 
     Args:

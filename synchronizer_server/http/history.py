@@ -4,8 +4,6 @@ It receives journal events as they happen and keeps only as much as the page sho
 has the full record.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import threading

@@ -1,7 +1,5 @@
 """The HTTP listener of the status page, with limits that protect the gRPC server beside it."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ipaddress

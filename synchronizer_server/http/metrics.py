@@ -4,8 +4,6 @@ No values are stored here, so metrics, ``diloco status`` and the report always a
 exports only its own state.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence

@@ -12,8 +12,6 @@ The run's *constants* are the buffers that have had their script's values in eve
 may be changed by a learner that returns.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import logging
@@ -32,6 +30,7 @@ from decoupled_diloco.storage.buffer_sets import (
 from decoupled_diloco.telemetry.logs import ChangeLogger
 from decoupled_diloco.v1.buffers_pb2 import BufferOffer
 from synchronizer_server.leader.dependencies import Dependencies
+from synchronizer_server.tasks import shield
 
 logger = logging.getLogger(__name__)
 
@@ -242,4 +241,4 @@ async def _shielded(change: Coroutine[object, object, None]) -> None:
     """Finishes a change even if the learner disconnects, so that memory and store agree."""
     work = asyncio.ensure_future(change)
     work.add_done_callback(lambda done: done.cancelled() or done.exception())
-    await asyncio.shield(work)
+    await shield(work)

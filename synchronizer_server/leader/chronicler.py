@@ -4,8 +4,6 @@ It adds the marks that the supervisor of ``diloco run`` writes, as far as a lead
 process has crashed if its launcher says so, or if it is replaced without having left.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Callable, Iterable, Mapping

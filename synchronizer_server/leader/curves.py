@@ -13,8 +13,6 @@ No decision depends on them. They are not written on the store's runner, so no r
 5. `flush` cuts that rest short when the term ends.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

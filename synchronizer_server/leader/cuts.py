@@ -1,7 +1,5 @@
 """Keeps one consistent cut for each reader of the whole model, while the run goes on."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -1,7 +1,5 @@
 """Leases ranges of the training data to learners."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """Assigns data shards to learner ids, and passes on the shard of a learner that was drained."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

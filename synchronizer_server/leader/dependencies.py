@@ -1,7 +1,5 @@
 """The components that an engine is built from."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field

@@ -13,8 +13,6 @@ An `Engine` lives for one term:
    running see ``closed``, and must leave the store alone, because a follower may own it by then.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -8,8 +8,6 @@
    Shards and tapes need not know it, because each round states whether it is flattened.
 """
 
-from __future__ import annotations
-
 import logging
 from dataclasses import replace
 from typing import Final

@@ -1,7 +1,5 @@
 """Builds the layout of a new run, and settles the H and P that its recipe leaves open."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Sequence
 from typing import NamedTuple

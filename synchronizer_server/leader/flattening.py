@@ -8,8 +8,6 @@ grown long decides anew. A run that flattens takes plain steps only while that i
 when its shards have lost each other.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Callable

@@ -2,8 +2,6 @@
 
 # ruff: noqa: B027 - the defaults do nothing on purpose
 
-from __future__ import annotations
-
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Coroutine, Sequence
@@ -170,7 +168,7 @@ class Fragments(ABC):
     @abstractmethod
     def fetch_range(
         self, fetch: pb.FetchRangeRequest, stripes: WatchStripes
-    ) -> AsyncGenerator[pb.WatchResponse, None]:
+    ) -> AsyncGenerator[pb.WatchResponse]:
         """Answers the fetch of a range or a part that came to the leader. Raises DilocoError."""
 
     @abstractmethod

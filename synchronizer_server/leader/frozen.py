@@ -1,7 +1,5 @@
 """Compares a joining learner's fingerprints and frozen weights with those of the run."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 from typing import Any, Final

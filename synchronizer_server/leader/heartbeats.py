@@ -1,7 +1,5 @@
 """Keeps the membership up to date. Heartbeats also restore its state after Redis was emptied."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 

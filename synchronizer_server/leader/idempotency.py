@@ -1,24 +1,18 @@
 """Makes operators' requests idempotent."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict
 from collections.abc import Callable, Coroutine
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from google.protobuf.message import Message
 
 from decoupled_diloco.v1 import admin_pb2 as pb
 from synchronizer_server.rpc.convert import check_id
+from synchronizer_server.tasks import shield
 
-M = TypeVar("M", bound=Message)
-R = TypeVar(
-    "R",
-    bound=pb.SetQuorumRequest
-    | pb.DrainLearnerRequest
-    | pb.RollBackFragmentRequest
-    | pb.PromoteRequest,
+type Command = (
+    pb.SetQuorumRequest | pb.DrainLearnerRequest | pb.RollBackFragmentRequest | pb.PromoteRequest
 )
 
 _MAX_REMEMBERED: Final = 256
@@ -30,7 +24,9 @@ class IdempotentRequests:
     def __init__(self) -> None:
         self._answers: OrderedDict[tuple[type, str], asyncio.Task[Message]] = OrderedDict()
 
-    async def do(self, work: Callable[[R], Coroutine[Any, Any, M]], request: R) -> M:
+    async def do[R: Command, M: Message](
+        self, work: Callable[[R], Coroutine[Any, Any, M]], request: R
+    ) -> M:
         """Runs a request, or returns its earlier response. Failures are not remembered.
 
         The work continues if the caller disconnects.
@@ -50,7 +46,7 @@ class IdempotentRequests:
             self._answers[key] = task
             while len(self._answers) > _MAX_REMEMBERED:
                 self._answers.popitem(last=False)
-        answer: Message = await asyncio.shield(task)
+        answer: Message = await shield(task)
         return answer  # type: ignore[return-value]
 
     def _ended(self, key: tuple[type, str], task: asyncio.Task[Message]) -> None:

@@ -1,7 +1,5 @@
 """Checks that a call is meant for this run, and comes from a learner's current incarnation."""
 
-from __future__ import annotations
-
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core.roster import Learner

@@ -9,8 +9,6 @@
 5. `leave` removes the learner from the core, and then from the membership.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import OrderedDict

@@ -1,7 +1,5 @@
 """Names the standbys and shards that hold the rounds back, in warnings and in waits."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from decoupled_diloco.errors import Reason, reason_of

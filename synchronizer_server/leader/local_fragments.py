@@ -1,12 +1,10 @@
 """Holds and merges the fragments in the leader's own process."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Sequence
 from functools import cached_property, partial
-from typing import Final, TypeVar
+from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.kernels import Floats
@@ -35,7 +33,6 @@ from synchronizer_server.store.cut import Cut
 
 logger = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 _NO_SHARDS: Final = "a range was sent to a synchronizer without shards"
 
@@ -116,7 +113,7 @@ class LocalFragments(Fragments):
         state = FragmentState.seeded(self._seeds[transfer])
         self._committer.stage_seed(transfer.key.fragment, state)
 
-    def _work_on(self, transfer: PendingPush, job: Callable[[], T]) -> asyncio.Future[T]:
+    def _work_on[T](self, transfer: PendingPush, job: Callable[[], T]) -> asyncio.Future[T]:
         """Submits a job that only computes on one push."""
         runner = self._deps.tensors_runner
         is_brief = self._committer.num_elements(transfer.key.fragment) <= SMALL_ELEMENTS
@@ -231,7 +228,7 @@ class LocalFragments(Fragments):
 
     async def fetch_range(
         self, fetch: pb.FetchRangeRequest, stripes: WatchStripes
-    ) -> AsyncGenerator[pb.WatchResponse, None]:
+    ) -> AsyncGenerator[pb.WatchResponse]:
         """See `Fragments`."""
         wanted = fetch.range
         runner = self._committer.digest_runner

@@ -8,8 +8,6 @@ Learners repeat their place with every request, so nothing here is stored. A res
 its meetings from 1 again, and does not wait at those that a peer has left behind.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable
 from typing import NamedTuple

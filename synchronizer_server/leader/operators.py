@@ -5,9 +5,6 @@ connected learner to leave, and retires an absent one at once. A rollback reads 
 and then waits for the fragment's next round, which publishes it.
 """
 
-from __future__ import annotations
-
-import asyncio
 import logging
 from typing import Final
 
@@ -20,6 +17,7 @@ from synchronizer_server.core.roster import LearnerState
 from synchronizer_server.leader.engine import Engine
 from synchronizer_server.leader.heartbeats import record_departure
 from synchronizer_server.rpc.convert import one_line
+from synchronizer_server.tasks import shield
 
 logger = logging.getLogger(__name__)
 
@@ -132,4 +130,4 @@ async def roll_back(
         engine.updates.version(fragment),
         reason,
     )
-    return pb.RollBackFragmentResponse(version=version_to(await asyncio.shield(done)))
+    return pb.RollBackFragmentResponse(version=version_to(await shield(done)))

@@ -5,8 +5,6 @@ learner's stream ends. A stored position may therefore be older than the local s
 record, and the learner then skips the batches of the steps in between.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from functools import partial

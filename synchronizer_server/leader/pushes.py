@@ -1,7 +1,5 @@
 """Stages a push, passes it to the core and waits for the core's decision."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import AsyncIterator, Callable
@@ -27,6 +25,7 @@ from synchronizer_server.leader.staging import (
     stage_whole,
     wait_for_room,
 )
+from synchronizer_server.tasks import shield
 
 _BACKLOG_S: Final = 0.5
 """The longest that a push waits for its learner's earlier reports. The leader can read thousands of
@@ -45,7 +44,7 @@ async def handle_push(
     response = await _push_outer_gradient(engine, key, header, requests)
     # A learner cannot undo an acceptance, so answer only once the round's sum is safe.
     is_accepted = response.outcome == pb.PUSH_OUTCOME_ACCEPTED
-    if not is_accepted or await asyncio.shield(is_kept):
+    if not is_accepted or await shield(is_kept):
         return response
     return pb.PushResponse(
         outcome=pb.PUSH_OUTCOME_DROPPED,
@@ -111,7 +110,7 @@ def _send_directly(engine: Engine) -> pb.PushResponse:
 
 async def _answer_of(transfer: PendingPush) -> pb.PushResponse:
     # Shielded, because other streams of this push may wait for the same answer.
-    return await asyncio.shield(transfer.answer)
+    return await shield(transfer.answer)
 
 
 def _opened(engine: Engine, key: PushKey, header: pb.PushHeader) -> ev.PushOpened:

@@ -10,13 +10,11 @@ Each recovery buffers at most a few chunks. A slow recipient slows only its dono
    `EndRecovery`, or with the term.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from decoupled_diloco.compat.wire import with_flags
 from decoupled_diloco.errors import DilocoError, Reason
@@ -28,7 +26,6 @@ from synchronizer_server.core import effects as fx
 
 logger = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 MAX_WAITING: Final = 4
 """Messages buffered for one recipient. A chunk is at most 1 MiB."""
@@ -281,7 +278,7 @@ class Recoveries:
             recovery.donation.end(DilocoError(effect.reason, effect.message))
 
 
-async def first_of(work: Awaitable[T], over: asyncio.Future[DilocoError]) -> T | None:
+async def first_of[T](work: Awaitable[T], over: asyncio.Future[DilocoError]) -> T | None:
     """Awaits ``work``, or returns None if ``over`` completes first."""
     working: asyncio.Future[T] = asyncio.ensure_future(work)
     waiting: list[asyncio.Future[Any]] = [working, over]

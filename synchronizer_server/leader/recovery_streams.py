@@ -1,7 +1,5 @@
 """Drives a recovery from the streams of its recipient and its donor."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import AsyncGenerator, AsyncIterator
 from functools import partial
@@ -26,7 +24,7 @@ from synchronizer_server.leader.yielding import Yielder
 
 async def serve_recipient(
     engine: Engine, hello: pb.RecoverHello
-) -> AsyncGenerator[pb.RecoverResponse, None]:
+) -> AsyncGenerator[pb.RecoverResponse]:
     """Starts a recovery and yields the donor's inner state."""
     if engine.closed:
         raise DilocoError(Reason.DRAINING, "the synchronizer is stopping; try again later")

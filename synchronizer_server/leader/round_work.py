@@ -1,7 +1,5 @@
 """Carries out the core's effects for rounds and the seed: merge, persist and publish."""
 
-from __future__ import annotations
-
 import dataclasses
 import logging
 from collections.abc import Iterable

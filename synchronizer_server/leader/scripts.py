@@ -4,8 +4,6 @@ Every record names the global step at which each script first joined. A script h
 later round is committed. Until then, the learner refuses to end without a step of its own.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Final
 

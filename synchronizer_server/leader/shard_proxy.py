@@ -4,8 +4,6 @@ Such a learner either cannot reach a shard and sends or fetches its range throug
 does not support shards and uses whole payloads, which are split and assembled here.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Sequence
 from contextlib import aclosing
 from dataclasses import replace
@@ -122,9 +120,7 @@ async def _forward(
         raise DilocoError(Reason.UNAVAILABLE, why) from None
 
 
-def relay_fetch(
-    link: ShardLink, request: pb.FetchRangeRequest
-) -> AsyncGenerator[pb.WatchResponse, None]:
+def relay_fetch(link: ShardLink, request: pb.FetchRangeRequest) -> AsyncGenerator[pb.WatchResponse]:
     """Fetches a range from its shard, chunk by chunk. Raises the shard's DilocoError."""
     responses = responses_of(link.payloads.FetchRange(request))
     return watch.stream(responses, request, lambda older: responses_of(link.payloads.Watch(older)))

@@ -5,8 +5,6 @@ round record, and only then do the shards make that version current. No learner 
 "accepted" before its push is logged, so a round whose sum is lost simply pulls again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import logging
@@ -64,6 +62,7 @@ from synchronizer_server.shards.snapshots import SnapshotTransfer
 from synchronizer_server.store.base import RunDescription
 from synchronizer_server.store.cut import Cut
 from synchronizer_server.store.snapshot_ranges import SnapshotRanges
+from synchronizer_server.tasks import shield
 
 logger = logging.getLogger(__name__)
 
@@ -166,7 +165,7 @@ class ShardedFragments(Fragments):
                 async with self._shards.connect() as group:
                     group.lateness.on_change = partial(warn_of_laggards, self._deps)
                     await self._resume(group)
-                    error = await asyncio.shield(group.lost)
+                    error = await shield(group.lost)
             except DilocoError as caught:
                 error = caught
             self._pause(error)
@@ -327,7 +326,7 @@ class ShardedFragments(Fragments):
         # The shards take a range only once, so a learner that resumes waits for the first attempt.
         if transfer not in self._validating:
             self._validating[transfer] = asyncio.create_task(split_and_send())
-        await asyncio.shield(self._validating[transfer])
+        await shield(self._validating[transfer])
 
     async def store_seed(self, transfer: PendingPush) -> None:
         """See `Fragments`."""
@@ -338,7 +337,7 @@ class ShardedFragments(Fragments):
         stored = group.prepare_seed(push)
         # Even if this call ends first, the leader must know what the shards wrote last.
         stored.add_done_callback(partial(self._on_seed_stored, transfer.key.fragment))
-        if await asyncio.shield(stored) is None:
+        if await shield(stored) is None:
             raise DilocoError(Reason.UNAVAILABLE, group.lost.result().message)
 
     def _on_seed_stored(self, fragment: int, stored: asyncio.Future[Prepared | None]) -> None:
@@ -455,7 +454,7 @@ class ShardedFragments(Fragments):
 
     def fetch_range(
         self, fetch: FetchRangeRequest, stripes: WatchStripes
-    ) -> AsyncGenerator[WatchResponse, None]:
+    ) -> AsyncGenerator[WatchResponse]:
         """Passes it on to its shard; see `Fragments`."""
         link = self._link_to(fetch.range.shard)
         passed_on = copy.deepcopy(fetch)  # A newer shard may understand its unknown fields.

@@ -1,7 +1,5 @@
 """Moves the work on snapshots in object storage off the event loop."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from dataclasses import dataclass

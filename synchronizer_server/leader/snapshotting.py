@@ -15,8 +15,6 @@ A snapshot that an operator has asked for, or that ends the run, is *permanent*.
 *periodic*, and are pruned as further ones complete.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import OrderedDict
@@ -42,6 +40,7 @@ from synchronizer_server.leader.fragments import Fragments, Handle, Spawn
 from synchronizer_server.leader.snapshot_uploads import SnapshotUploads
 from synchronizer_server.store.base import Manifest
 from synchronizer_server.store.positions import Positions
+from synchronizer_server.tasks import shield
 
 logger = logging.getLogger(__name__)
 
@@ -190,7 +189,7 @@ class SnapshotCoordinator:
                 if not oldest.done():
                     oldest.set_exception(_too_many())
             self.handle(ev.SnapshotWanted())
-        return await asyncio.shield(future)
+        return await shield(future)
 
     async def _make_permanent(self, name: SnapshotName) -> SnapshotName:
         # A manifest that is not submitted yet reads the flag. Any other is written first, because
@@ -294,7 +293,7 @@ class SnapshotCoordinator:
 
     async def _watch_pin(self, global_step: int, pinned: asyncio.Future[None]) -> None:
         try:
-            await asyncio.shield(pinned)
+            await shield(pinned)
         except DilocoError as error:
             await self._fail(global_step, error)
 
@@ -318,7 +317,7 @@ class SnapshotCoordinator:
         keep = settings.keep_snapshots
         assert self._pinned is not None, "begun before it is kept"
         try:
-            await asyncio.shield(self._pinned)
+            await shield(self._pinned)
         except DilocoError:
             return  # `_watch_pin` ends the snapshot
         try:

@@ -1,7 +1,5 @@
 """Counts the samples read from each named source, for the status and the report."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from collections.abc import Mapping
@@ -75,5 +73,5 @@ def _read_counts(places: bytes, num_learners: int) -> dict[DataSource, int]:
             for label, _, num_shares, num_samples, _ in json.loads(note)["sources"]
             if (source := DataSource.from_label(label)) is not None
         }
-    except (zstandard.ZstdError, ValueError, TypeError, KeyError, OverflowError, RecursionError):
+    except zstandard.ZstdError, ValueError, TypeError, KeyError, OverflowError, RecursionError:
         return {}

@@ -4,8 +4,6 @@ A push waits for staging room, arrives, and is validated. Its clock in the core 
 the first and the last of these, which are not the learner's doing. A relay's sum is staged alike.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Awaitable, Sequence

@@ -1,7 +1,5 @@
 """Builds the leader's status message."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace

@@ -5,8 +5,6 @@ sends them at the learner's pace. It is closed when the learner reconnects, is f
 queue overflow, or when the term ends.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import AsyncIterator

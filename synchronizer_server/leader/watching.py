@@ -1,7 +1,5 @@
 """Serves what learners and readers download: updates, ranges, their stripes, and cuts."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncGenerator
 
@@ -60,7 +58,7 @@ def _seed_progress(engine: Engine) -> pb.SeedProgress:
 
 async def open_stripe(
     engine: Engine, stripe: pb.OpenStripeRequest
-) -> AsyncGenerator[pb.WatchResponse, None]:
+) -> AsyncGenerator[pb.WatchResponse]:
     """Serves a stripe until its main stream ends."""
     learner_id = _learner(engine, stripe)
     most = MAX_STRIPES if learner_id else MAX_OBSERVERS * (MAX_CONNECTIONS - 1)
@@ -73,7 +71,7 @@ async def open_stripe(
 
 async def fetch_range(
     engine: Engine, fetch: pb.FetchRangeRequest
-) -> AsyncGenerator[pb.WatchResponse, None]:
+) -> AsyncGenerator[pb.WatchResponse]:
     """Serves a range or a part to a caller that cannot reach its shard, or if there is none."""
     learner_id = _learner(engine, fetch)
     wanted = fetch.range
@@ -92,9 +90,7 @@ async def fetch_range(
                 yield message
 
 
-async def watch(
-    engine: Engine, subscription: pb.WatchRequest
-) -> AsyncGenerator[pb.WatchResponse, None]:
+async def watch(engine: Engine, subscription: pb.WatchRequest) -> AsyncGenerator[pb.WatchResponse]:
     """Serves one watcher at its own pace, from the retained updates and without a queue.
 
     Raises:
@@ -165,7 +161,7 @@ class _Watcher:
         ]
         return sorted(stale, key=lambda i: versions[i].global_step)
 
-    async def update(self, fragment: int) -> AsyncGenerator[pb.WatchResponse, None]:
+    async def update(self, fragment: int) -> AsyncGenerator[pb.WatchResponse]:
         """Yields a fragment's new updates, once the watcher is below its limit of bytes."""
         engine = self._engine
         name = self._learner_id or ""

@@ -6,8 +6,6 @@ drops to its lowest speed, and speeds up again once that learner has caught up. 
 the learner stays behind, because the transfer is then not the cause.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable

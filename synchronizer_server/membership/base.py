@@ -1,7 +1,5 @@
 """The interface between the synchronizer and its membership store."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 

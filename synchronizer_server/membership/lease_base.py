@@ -1,7 +1,5 @@
 """The interface between a synchronizer and the store of the leader lease."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass, field
 from typing import Protocol

@@ -1,7 +1,5 @@
 """Membership in Redis, which outlives the synchronizer and is readable by a standby."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from decoupled_diloco.values.versions import Incarnation

@@ -1,7 +1,5 @@
 """The address of a Redis deployment: one server, a Sentinel service, or a cluster."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, field
 from typing import Final

@@ -4,8 +4,6 @@ It finds the primary, puts a deadline on every call, waits for replicas where a 
 a failover of Redis, translates redis-py's errors, and validates every reply.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import hashlib

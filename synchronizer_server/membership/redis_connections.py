@@ -5,8 +5,6 @@ own connection. Its cluster and Sentinel clients also try nodes one after anothe
 would use up the deadline of a call.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ipaddress

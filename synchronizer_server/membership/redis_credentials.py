@@ -1,7 +1,5 @@
 """Passwords and certificates for Redis, reloaded when their files change."""
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field

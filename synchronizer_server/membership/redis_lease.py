@@ -1,7 +1,5 @@
 """The leader lease in Redis."""
 
-from __future__ import annotations
-
 import json
 import re
 import time
@@ -271,7 +269,7 @@ class RedisLease:
             return None
         try:
             ids = json.loads(text)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             raise self._client.malformed("in_sync", text) from None
         if not isinstance(ids, list) or not all(isinstance(store_id, str) for store_id in ids):
             raise self._client.malformed("in_sync", text)

@@ -10,8 +10,6 @@ is higher, it writes nothing and returns {0, stored term}. An error that contain
 means that a stored value is invalid.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 TERM: Final = """

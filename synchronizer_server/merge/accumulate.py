@@ -11,8 +11,6 @@ pulls, so where sites pull against each other, the heavier one wins outright. Th
 comes to rest where the average does.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from enum import StrEnum

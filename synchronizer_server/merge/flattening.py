@@ -1,7 +1,5 @@
 """The time and the threads that flattening takes, and warnings where it does not suit a model."""
 
-from __future__ import annotations
-
 import logging
 import math
 from functools import cache

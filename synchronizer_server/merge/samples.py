@@ -1,7 +1,5 @@
 """Takes a fixed sample of each outer gradient, from which pushes are compared at little cost."""
 
-from __future__ import annotations
-
 import functools
 import math
 from collections.abc import Sequence

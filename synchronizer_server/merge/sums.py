@@ -4,8 +4,6 @@ A site's sum is the weighted average of its pushes. For RDA, it is the mean of t
 times the mean of their norms. The merge uses the mean of the norms in place of the sum's own norm.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import NamedTuple, Self

@@ -1,7 +1,5 @@
 """Builds the leader's engine from a store, which may already hold a run."""
 
-from __future__ import annotations
-
 import dataclasses
 import logging
 import random

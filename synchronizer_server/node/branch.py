@@ -5,8 +5,6 @@ the parent's, and is then restored like any other. The branch therefore outlives
 files are not linked, so that damage to one run's file cannot reach the other run.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import secrets
 import shutil
@@ -14,10 +12,11 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from decoupled_diloco import presence
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.recipes import recipe_of_branch
 from decoupled_diloco.settings import RunSettings
-from decoupled_diloco.storage import objects, presence
+from decoupled_diloco.storage import objects
 from decoupled_diloco.storage.discard_marks import MARK_SUFFIX
 from decoupled_diloco.storage.run_identity import (
     INHERITED_TOKENS_KEY,

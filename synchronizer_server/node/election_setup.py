@@ -1,7 +1,5 @@
 """Sets up leader election for a synchronizer that has peers."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 

@@ -8,8 +8,6 @@ The damaged files are kept aside first, so that a repair from a backup remains p
 a shard are out of reach, and are replaced.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

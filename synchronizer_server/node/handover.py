@@ -1,7 +1,5 @@
 """Carries out a handover, on the leader and on its standby. `core.handover` explains the rule."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

@@ -12,8 +12,6 @@ A synchronizer without peers leads one term, and opens its ports once that is se
    is repaired from the states in memory before they are freed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
@@ -45,7 +43,7 @@ from synchronizer_server.rpc.refusals import Refusals
 from synchronizer_server.service.switchboard import Switchboard
 from synchronizer_server.settings import ServerSettings
 from synchronizer_server.store.cut import Cut
-from synchronizer_server.tasks import cancel, first_of
+from synchronizer_server.tasks import cancel, first_of, shield
 
 logger = logging.getLogger(__name__)
 
@@ -248,7 +246,7 @@ class Node:
         clock = self._resources.clock
         why = await wait_for_relief(engine, election, self._copy.offers.relief, clock)
         election.leadership.core.defer_to_peers(why, clock())
-        await asyncio.shield(election.leadership.give_up(why))
+        await shield(election.leadership.give_up(why))
 
     async def _begin(
         self, claim: Claim | None, election: Election | None, stopping: asyncio.Event
@@ -374,7 +372,7 @@ async def _step_down_for(fragments: Fragments, leadership: Leadership) -> None:
     await fragments.must_step_down.wait()
     why = "a shard of this synchronizer is lost"
     leadership.core.on_replica_changed(shards_problem=why)
-    await asyncio.shield(leadership.give_up(why))
+    await shield(leadership.give_up(why))
 
 
 async def _cannot_begin(leadership: Leadership, term: int, error: DilocoError) -> None:

@@ -8,8 +8,6 @@ STORE/tls/          the certificate of this process
 STORE/operator/     an operator's certificate, and the file ``address`` with the synchronizers
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import ipaddress

@@ -1,7 +1,5 @@
 """The gRPC ports of a process: the main one, and an optional one for health checks."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

@@ -6,8 +6,6 @@ begins that term as it does any other, and reports here whether it is served. On
 operator get an answer. If the term cannot begin, the promotion is withdrawn.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from typing import Any, Final

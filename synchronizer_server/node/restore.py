@@ -15,8 +15,6 @@ With shards, the stores hold only records. The next start has the shards complet
 step 3 and load the restored one; see `shards.resharding`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

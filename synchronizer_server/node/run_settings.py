@@ -3,8 +3,6 @@
 A standby adopts the leader's value. Otherwise the stored value applies, or else the recipe's.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 from collections.abc import Iterator, Mapping
@@ -93,7 +91,7 @@ class SettingsChoice:
             SettingsAdopted: with the new settings.
         """
         # Synchronizers agree on the strategy through the layout.
-        theirs = asdict(leader) | {"strategy": self.run.strategy}
+        theirs: dict[str, Any] = asdict(leader) | {"strategy": self.run.strategy}
         changes = {name: x for name, x in theirs.items() if x != getattr(self.run, name)}
         if not changes or changes.keys() & self.given:
             return

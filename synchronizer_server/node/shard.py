@@ -5,8 +5,6 @@ opens a control stream, and outlives any number of those. `run` ends when it is 
 store is removed. It closes the session before the port, and releases the store last.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

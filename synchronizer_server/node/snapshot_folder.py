@@ -1,7 +1,5 @@
 """Checks that a run may use its folder of snapshots, without depending on that folder."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

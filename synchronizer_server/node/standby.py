@@ -7,8 +7,6 @@ the core asks for the lease, the stream is closed, so that the old leader gets n
 acknowledgement. After a grant, `run` is canceled, and `hand_over` gives its states to the new term.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
@@ -133,7 +131,7 @@ class StandbyCopy:
         try:
             run = await AdminServiceStub(channel).GetRun(run_request(), timeout=ADMIN_DEADLINE_S)
             settings = settings_from_proto(run.settings)
-        except (grpc.aio.AioRpcError, DilocoError):
+        except grpc.aio.AioRpcError, DilocoError:
             return
         finally:
             await channel.close()

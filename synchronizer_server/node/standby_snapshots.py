@@ -3,8 +3,6 @@
 They hold the hub's state alone. A folder or URL that the synchronizers share makes them needless.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

@@ -1,7 +1,5 @@
 """Holds a persisted round back until replication and the leader lease allow publishing it."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -13,15 +13,13 @@ Any error ends the stream, and the caller opens another. The states stay in memo
 until `hand_over` gives them to a term of this process.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses
 import functools
 import logging
 from collections.abc import Awaitable, Callable
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 import grpc
 import grpc.aio
@@ -97,7 +95,6 @@ logger = logging.getLogger(__name__)
 FIRST_MESSAGE_TIMEOUT_S: Final = ADMIN_DEADLINE_S
 SILENCE_TIMEOUT_S: Final = KEEPALIVE_INTERVAL_S + KEEPALIVE_TIMEOUT_S
 
-T = TypeVar("T")
 
 Call = grpc.aio.StreamStreamCall[Any, Any]
 
@@ -572,7 +569,7 @@ class Follower:
         self._chronicle.clear()
         return dataclasses.replace(curves, chronicle=chronicle)
 
-    async def _take_file(
+    async def _take_file[T](
         self, part: pb.PositionsPart, what: str, decode: Callable[[bytes], T]
     ) -> T | None:
         """Returns the content of the file that a part completes."""

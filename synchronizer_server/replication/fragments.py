@@ -1,7 +1,5 @@
 """The standby's interface to the tensors of its run, wherever they are held."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Sequence
@@ -20,7 +18,7 @@ from synchronizer_server.shards.snapshots import finish_rescue
 from synchronizer_server.store.base import RunDescription
 from synchronizer_server.store.run_layout import with_settled_interval
 from synchronizer_server.store.snapshots import DiskSnapshots
-from synchronizer_server.tasks import first_of
+from synchronizer_server.tasks import first_of, shield
 
 logger = logging.getLogger(__name__)
 
@@ -111,7 +109,7 @@ class ShardedStandbyFragments(StandbyFragments):
                     group.lateness.on_change = self._log_laggards
                     await self._verify(stored)
                     self._changes.log("shards", "connected")
-                    await first_of(follow(), asyncio.shield(group.lost))
+                    await first_of(follow(), shield(group.lost))
                     error = group.lost.result()
             except DilocoError as caught:
                 if caught.reason is Reason.STORE_REMOVED and "shard" not in caught.details:

@@ -1,7 +1,5 @@
 """The leader's side of replication: sends every record to every standby, in order."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses
@@ -9,7 +7,7 @@ import functools
 import logging
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
 from functools import partial
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from decoupled_diloco.compat.wire import negotiate
 from decoupled_diloco.errors import DilocoError, Reason
@@ -59,9 +57,8 @@ _PART_BYTES: Final = 1 << 16
 
 MAX_STANDBYS: Final = 8
 
-T = TypeVar("T")
 
-Messages = AsyncGenerator[pb.ReplicateResponse, None]
+Messages = AsyncGenerator[pb.ReplicateResponse]
 
 # Chooses what a standby needs for a record, and turns it into messages.
 #
@@ -141,7 +138,7 @@ class Shipper:
         self._sent_departed = departed
         return record_message(self.claim, record, num_tensors, news)
 
-    async def _read(self, fragment: int, job: Callable[[], T]) -> T:
+    async def _read[T](self, fragment: int, job: Callable[[], T]) -> T:
         """Runs a job that may read the files of a fragment."""
         try:
             return await self.runner.submit(job)
@@ -445,7 +442,7 @@ class ReplicationLeader:
 
     async def _messages(
         self, outbox: Outbox, handshake: Handshake, protocol: int
-    ) -> AsyncGenerator[pb.ReplicateResponse, None]:
+    ) -> AsyncGenerator[pb.ReplicateResponse]:
         described = self._description
         describe_run = functools.partial(
             run_message,

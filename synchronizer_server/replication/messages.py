@@ -5,8 +5,6 @@ entries, or three tensors in the order of `TENSOR_NAMES`, or only the first of t
 Each of these is a header and chunks of at most 1 MiB.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections import deque

@@ -1,7 +1,5 @@
 """The bounded, ordered queue to one standby. A standby that lags gets only the newest state."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Sends every record to the standbys, and waits until a round may be published."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 

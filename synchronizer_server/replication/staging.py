@@ -6,8 +6,6 @@ memory, or as a whole state. The follower calls `RecordStager.record`, then for 
 `tensor`, `chunk` until that returns True, and `decode`. The last `decode` returns the `Transfer`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final

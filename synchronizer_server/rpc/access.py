@@ -1,7 +1,5 @@
 """The access rules of every method that a synchronizer serves."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Any, Final

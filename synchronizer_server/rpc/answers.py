@@ -1,10 +1,8 @@
 """Turns the errors of a handler into the status of its RPC."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 import grpc.aio
 from google.protobuf.message import DecodeError
@@ -15,9 +13,6 @@ from decoupled_diloco.rpc.wire import malformed
 
 logger = logging.getLogger(__name__)
 
-S = TypeVar("S")
-R = TypeVar("R")
-T = TypeVar("T")
 Context = grpc.aio.ServicerContext[Any, Any]
 Rpc = Callable[..., Any]
 
@@ -50,7 +45,7 @@ def _drop_tracebacks(error: BaseException) -> None:
         chain += [x for x in (link.__cause__, link.__context__) if x and id(x) not in seen]
 
 
-async def answer(context: Context, work: Awaitable[T]) -> T:
+async def answer[T](context: Context, work: Awaitable[T]) -> T:
     """Awaits a unary response, and turns an error into a status."""
     try:
         return await work
@@ -58,7 +53,7 @@ async def answer(context: Context, work: Awaitable[T]) -> T:
         await refuse(context, error)
 
 
-async def answers(context: Context, work: AsyncIterator[T]) -> AsyncIterator[T]:
+async def answers[T](context: Context, work: AsyncIterator[T]) -> AsyncIterator[T]:
     """Yields a stream of responses, and turns an error into a status."""
     try:
         async for message in work:
@@ -67,7 +62,7 @@ async def answers(context: Context, work: AsyncIterator[T]) -> AsyncIterator[T]:
         await refuse(context, error)
 
 
-def unary(
+def unary[S, R, T](
     handle: Callable[[S, R], Awaitable[T]],
 ) -> Callable[[S, R, Context], Coroutine[Any, Any, T]]:
     """Turns a servicer's method that raises errors into an RPC with one response."""
@@ -81,7 +76,7 @@ def unary(
     return serve
 
 
-def streaming(
+def streaming[S, R, T](
     handle: Callable[[S, R], AsyncIterator[T]],
 ) -> Callable[[S, R, Context], AsyncIterator[T]]:
     """Like `unary`, for a stream of responses."""

@@ -1,7 +1,5 @@
 """Validates and converts the message fields that only the synchronizer reads."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import Final

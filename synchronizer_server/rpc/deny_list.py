@@ -1,7 +1,5 @@
 """Refuses listed peers despite valid credentials, for example after a certificate is stolen."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Final

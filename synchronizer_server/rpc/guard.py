@@ -8,8 +8,6 @@
 4. The call stops counting only when gRPC ends it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
@@ -295,7 +293,7 @@ class Guard(grpc.aio.ServerInterceptor):
 
     async def _requests(
         self, call: _Call, requests: AsyncIterator[bytes], decode: Callable[[bytes], object]
-    ) -> AsyncGenerator[object, None]:
+    ) -> AsyncGenerator[object]:
         """Yields a stream's requests, checked, decoded and rate-limited.
 
         Raises:
@@ -337,9 +335,7 @@ class Guard(grpc.aio.ServerInterceptor):
 
     # -- responses ---------------------------------------------------------------------------------
 
-    async def _send(
-        self, call: _Call, context: Context, messages: AsyncGenerator[object, None]
-    ) -> None:
+    async def _send(self, call: _Call, context: Context, messages: AsyncGenerator[object]) -> None:
         """Sends responses until they end, or the peer stops reading, is denied or expires.
 
         The unsent message is released at once. The call counts as open until the peer has read to

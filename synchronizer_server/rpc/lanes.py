@@ -6,11 +6,9 @@ those two learners know the recovery's random key. Nothing is stored, and a slow
 only its own lane.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable
-from typing import Final, TypeVar
+from typing import Final
 
 from decoupled_diloco.codecs import MAX_PARTS
 from decoupled_diloco.errors import DilocoError, Reason
@@ -18,8 +16,6 @@ from decoupled_diloco.rpc.wire import malformed
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from synchronizer_server.rpc.limits import StreamLimits
 from synchronizer_server.rpc.stripes import Rendezvous
-
-T = TypeVar("T")
 
 _Chunks = asyncio.Queue[pb.RecoverResponse | None]
 _BUFFERED_CHUNKS: Final = 2
@@ -34,7 +30,7 @@ class Lanes:
 
     async def serve(
         self, hello: pb.RecoverHello, requests: AsyncIterator[pb.RecoverRequest], limit_s: float
-    ) -> AsyncGenerator[pb.RecoverResponse, None]:
+    ) -> AsyncGenerator[pb.RecoverResponse]:
         """Receives a window from a donor, or yields its chunks to a recipient.
 
         Raises:
@@ -63,7 +59,7 @@ class Lanes:
         await _within(chunks.put(None), limit_s)
 
 
-async def _within(work: Awaitable[T], limit_s: float) -> T:
+async def _within[T](work: Awaitable[T], limit_s: float) -> T:
     try:
         async with asyncio.timeout(limit_s):
             return await work

@@ -1,14 +1,12 @@
 """Limits on open streams, message rates and outgoing bytes."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import Counter, OrderedDict
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
-from typing import Final, TypeVar
+from typing import Final
 
 from google.protobuf.message import Message
 
@@ -18,10 +16,6 @@ from decoupled_diloco.rpc.stripes import MAX_CONNECTIONS
 from decoupled_diloco.rpc.wire import malformed
 from decoupled_diloco.security.identity import Role
 from synchronizer_server.rpc.refusals import Refusals
-
-T = TypeVar("T")
-K = TypeVar("K")
-M = TypeVar("M", bound=Message)
 
 MAX_SILENT: Final = 64
 """Base limit on streams that have not sent their first message."""
@@ -90,7 +84,7 @@ def backlog_options(num_learners: int, overlap: int) -> Options:
 
 
 @contextmanager
-def counted(counter: Counter[K], key: K, number: int = 1) -> Iterator[None]:
+def counted[K](counter: Counter[K], key: K, number: int = 1) -> Iterator[None]:
     """Adds to a counter for the duration of the block. A key that reaches zero is removed."""
     counter[key] += number
     try:
@@ -123,7 +117,7 @@ class StreamLimits:
         """The number of streams that have not sent their first message."""
         return len(self._silent)
 
-    async def first(self, kind: str, requests: AsyncIterator[T]) -> T | None:
+    async def first[T](self, kind: str, requests: AsyncIterator[T]) -> T | None:
         """Reads a stream's first message, or returns None if it ends without one.
 
         If too many streams are silent, the oldest is closed. Real clients send at once, so a flood
@@ -157,7 +151,7 @@ class StreamLimits:
         self._refusals.refused(kind.capitalize(), error, "an unidentified peer")
         raise error
 
-    async def opening(self, kind: str, requests: AsyncIterator[M], name: str) -> M:
+    async def opening[M: Message](self, kind: str, requests: AsyncIterator[M], name: str) -> M:
         """Like `first`, but raises MALFORMED unless the stream ``name`` begins with a hello."""
         first = await self.first(kind, requests)
         if first is None or first.WhichOneof("kind") != "hello":

@@ -1,7 +1,5 @@
 """Counts refused and delayed calls, and logs them at a limited rate."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections import Counter, OrderedDict

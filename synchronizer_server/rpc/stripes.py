@@ -4,20 +4,18 @@ A stripe only carries chunks. The main stream makes every decision, so admission
 and validation do not depend on the number of connections. Stripes end with their main stream.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import math
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Hashable, Iterator
 from contextlib import aclosing, closing, contextmanager
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from decoupled_diloco.codecs import Payload
 from decoupled_diloco.compat.wire import with_flags
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, reach
-from decoupled_diloco.rpc.raw_chunks import Bulk, raw_message, raw_messages
+from decoupled_diloco.rpc.raw_chunks import BulkMessage, raw_message, raw_messages
 from decoupled_diloco.rpc.reachability import is_set_within
 from decoupled_diloco.rpc.stripes import (
     MAX_CONNECTIONS,
@@ -32,7 +30,6 @@ from decoupled_diloco.v1.shard_pb2 import ReadRequest
 from synchronizer_server.rpc.limits import HELLO_S
 from synchronizer_server.tasks import first_of
 
-T = TypeVar("T")
 MainRequest = pb.WatchRequest | pb.FetchRangeRequest | pb.RecoverHello | ReadRequest
 
 OFFER: Final = pb.OfferStripesResponse(
@@ -40,7 +37,7 @@ OFFER: Final = pb.OfferStripesResponse(
 )
 
 
-class Rendezvous(Generic[T]):
+class Rendezvous[T]:
     """Lets stripes find their main stream, whichever arrives first."""
 
     def __init__(self) -> None:
@@ -152,7 +149,7 @@ class WatchStripes(Dealer):
 
     async def send(
         self, header: pb.UpdateHeader, payload: Payload, chunk_bytes: int
-    ) -> AsyncGenerator[pb.WatchResponse, None]:
+    ) -> AsyncGenerator[pb.WatchResponse]:
         """Yields the main stream's part of an update. ``chunk_bytes`` applies without stripes."""
         numbers = await self.numbers() if len(payload) >= MIN_STRIPED_BYTES else []
         header.stripes.extend(numbers)
@@ -217,13 +214,13 @@ class StripedWatches(Rendezvous[WatchStripes]):
         with closing(stripes), self.offer((watcher, request.transfer_id or stripes), stripes):
             yield stripes
 
-    async def spread(
+    async def spread[Bulk: BulkMessage](
         self,
         watcher: str | None,
         request: MainRequest,
         kind: type[Bulk],
-        messages: AsyncGenerator[Bulk, None],
-    ) -> AsyncGenerator[Bulk, None]:
+        messages: AsyncGenerator[Bulk],
+    ) -> AsyncGenerator[Bulk]:
         """Yields the main stream of any responses; see `Dealer.spread`."""
         with self.sending(watcher, request) as stripes:
             async with aclosing(stripes.spread(kind, messages)) as main:
@@ -232,7 +229,7 @@ class StripedWatches(Rendezvous[WatchStripes]):
 
     async def serve(
         self, watcher: str | None, stripe: pb.OpenStripeRequest
-    ) -> AsyncGenerator[pb.WatchResponse, None]:
+    ) -> AsyncGenerator[pb.WatchResponse]:
         """Yields the chunks of a stripe.
 
         Raises:
@@ -272,7 +269,7 @@ class StripedDonations(Rendezvous[tuple[Collector, asyncio.Event]]):
 
     async def add(
         self, hello: pb.RecoverHello, requests: AsyncIterator[pb.RecoverRequest]
-    ) -> AsyncGenerator[pb.RecoverResponse, None]:
+    ) -> AsyncGenerator[pb.RecoverResponse]:
         """Admits and reads a stripe. Raises DilocoError MALFORMED or RECOVERY_VOID."""
         if hello.stripe >= MAX_CONNECTIONS:
             raise malformed(f"a donation has at most {MAX_CONNECTIONS - 1} stripes")

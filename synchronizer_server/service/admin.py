@@ -1,11 +1,11 @@
 """AdminService: the RPCs of operators and viewers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any
+
+from google.protobuf.message import Message
 
 from decoupled_diloco.compat.wire import negotiate
 from decoupled_diloco.errors import DilocoError, Reason
@@ -22,7 +22,7 @@ from synchronizer_server.election.authentication import NONCE_BYTES, signed_stat
 from synchronizer_server.leader import operators
 from synchronizer_server.leader.engine import Engine
 from synchronizer_server.leader.frozen import list_unshared_digests
-from synchronizer_server.leader.idempotency import M, R
+from synchronizer_server.leader.idempotency import Command
 from synchronizer_server.rpc.answers import unary
 from synchronizer_server.rpc.convert import MAX_ID_CHARS, check_id
 from synchronizer_server.service.switchboard import Switchboard
@@ -121,7 +121,7 @@ class AdminService(rpc.AdminServiceServicer):
             raise engine.close_error
         return await engine.curves.record(request)
 
-    async def _do_once(
+    async def _do_once[R: Command, M: Message](
         self, command: Callable[[Engine, R], Coroutine[Any, Any, M]], request: R
     ) -> M:
         leading = self._board.require_leading()

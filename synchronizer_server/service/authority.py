@@ -6,15 +6,13 @@ and shards, so all of them come to agree, in any order of failures. It is no par
 records, because a restored snapshot must not bring a code back, and an idle run writes none.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 import grpc.aio
 from cryptography import x509
@@ -37,7 +35,6 @@ from synchronizer_server.settings import ServerSettings
 
 logger = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 SPREAD_S: Final = 5.0
 """Seconds between two exchanges of the revoked codes."""
@@ -208,7 +205,7 @@ class AuthorityService(rpc.AuthorityServiceServicer):
         )
         return [address for address, found in zip(others, answers, strict=True) if found is None]
 
-    async def _try(
+    async def _try[T](
         self, address: str, call: Callable[[rpc.AuthorityServiceAsyncStub], Awaitable[T]]
     ) -> T | None:
         async with open_channel(address, "revocations", self._security) as channel:

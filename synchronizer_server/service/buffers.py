@@ -1,7 +1,5 @@
 """OfferBuffers and FetchBuffers: a model's persistent buffers, from and to learners."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from typing import Final

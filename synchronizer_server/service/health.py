@@ -1,7 +1,5 @@
 """gRPC's standard services: health, with a limit on the number of watches, and reflection."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncIterator, Iterable
 from typing import Final

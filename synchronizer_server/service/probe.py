@@ -1,7 +1,5 @@
 """The Probe RPC: pings and padding for `diloco doctor`. It has no access to the engine."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections import Counter

@@ -1,7 +1,5 @@
 """The Report RPC: learners send step metadata; the leader sends pulls and the schedule."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import AsyncIterator

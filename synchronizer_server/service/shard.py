@@ -1,7 +1,5 @@
 """The services of a shard. A relay also has the one that serves ranges to learners."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing
 from functools import partial
@@ -56,9 +54,7 @@ class ShardService(shard_pb2_grpc.ShardServiceServicer):
         files = self._read(request)
         return self._shard.stripes.spread(STANDBY, request, shard_pb2.ReadResponse, files)
 
-    async def _read(
-        self, request: shard_pb2.ReadRequest
-    ) -> AsyncGenerator[shard_pb2.ReadResponse, None]:
+    async def _read(self, request: shard_pb2.ReadRequest) -> AsyncGenerator[shard_pb2.ReadResponse]:
         ranges = self._shard.ranges_of(request.shard)
         if request.run_id != self._shard.run_id:
             raise DilocoError(Reason.RUN_MISMATCH, f"this shard holds run {self._shard.run_id!r}")
@@ -112,7 +108,7 @@ class RangeHolder(Protocol):
     async def inbox_of(self, shard: int) -> Inbox:
         """Returns what receives one shard's ranges of pushes."""
 
-    def updates(self, wanted: pb.RangeRequest) -> AsyncGenerator[Update | None, None]:
+    def updates(self, wanted: pb.RangeRequest) -> AsyncGenerator[Update | None]:
         """Yields the result of `updates_for`, and None at intervals while it waits for that."""
 
 

@@ -5,8 +5,6 @@ call asks the switchboard. Calls are refused until `Switchboard.lead`, and again
 call that has begun keeps its term's engine, which ends it.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass, field
 from typing import Final, NoReturn

@@ -1,7 +1,5 @@
 """SynchronizerService: opens each RPC, passes it to the leader, and turns errors into statuses."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable

@@ -1,7 +1,5 @@
 """Announces the ranges of pushes to the shards or relays that are to receive them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The receiving end of a control stream, at a shard or at a relay."""
 
-from __future__ import annotations
-
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Awaitable

@@ -1,7 +1,5 @@
 """Describes a run to a shard or a relay, in commands of bounded size."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 from collections.abc import Mapping

@@ -6,8 +6,6 @@ and offers the results back. Every shard offers before it fetches, so they canno
 here is durable: any failure ends the group, and the leader collects the round again.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, aclosing
@@ -29,7 +27,7 @@ from decoupled_diloco.rpc.wire import malformed
 from decoupled_diloco.v1 import shard_pb2 as pb
 from synchronizer_server.shards.ranges import Workers
 
-Responses = AsyncGenerator[pb.ReadResponse, None]
+Responses = AsyncGenerator[pb.ReadResponse]
 
 _REACH_S: Final = 2 * CONNECT_TIMEOUT_S
 _CHECK_EVERY_S: Final = 1.0
@@ -118,7 +116,7 @@ class MatrixExchange:
             try:
                 async with asyncio.timeout(_REACH_S):
                     await self._fetch(0, Range(shard, 0, 0))
-            except (DilocoError, TimeoutError):
+            except DilocoError, TimeoutError:
                 return (
                     f"shard {hello.shard} does not reach shard {shard} at {hello.addresses[shard]}"
                     "; let the shards connect to each other at the leader's --shard-addresses"

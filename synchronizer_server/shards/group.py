@@ -4,8 +4,6 @@ A `Group` is connected to all shards or to none. When one fails, every control s
 shards drop what is not durable and start again from the synchronizer's newest record.
 """
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import dataclasses

@@ -1,7 +1,5 @@
 """Receives and validates the ranges that a leader announces to a shard or to a relay."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Finds the shards that send heartbeats, but whose results come late or never."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager

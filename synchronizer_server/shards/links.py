@@ -1,7 +1,5 @@
 """The synchronizer's end of the control stream to one shard."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import AsyncGenerator, Callable
@@ -140,7 +138,7 @@ class Commands:
             result.set_result(self._closed)
         return result
 
-    async def requests(self, beat_s: float) -> AsyncGenerator[pb.ControlRequest, None]:
+    async def requests(self, beat_s: float) -> AsyncGenerator[pb.ControlRequest]:
         """Yields the commands, and a heartbeat after ``beat_s`` seconds without one."""
         while self._closed is None:
             try:

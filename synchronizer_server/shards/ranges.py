@@ -1,7 +1,5 @@
 """The ranges that a shard holds: their current states, retained updates and checkpoints."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import AsyncGenerator, Callable, Iterator, Mapping
 from contextlib import aclosing
@@ -35,7 +33,7 @@ from synchronizer_server.store.snapshot_ranges import SnapshotRanges
 
 logger = logging.getLogger(__name__)
 
-Copy = Callable[[int, Version, Version | None], AsyncGenerator[Incoming, None]]
+Copy = Callable[[int, Version, Version | None], AsyncGenerator[Incoming]]
 """(fragment, version, held version) -> the files that another shard sends for it."""
 
 _NOT_LOADED: Final = Version(0, 0, b"")
@@ -317,7 +315,7 @@ class Ranges:
 
     async def files(
         self, fragment: int, version: Version, held: Version | None
-    ) -> AsyncGenerator[Outgoing, None]:
+    ) -> AsyncGenerator[Outgoing]:
         """Yields the log entries from ``held`` to a version, or else a checkpoint of it.
 
         Raises:

@@ -5,8 +5,6 @@ rounds that a shard lost in a power cut. A move ends with the atomic replacement
 an interrupted move just starts again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import logging

@@ -4,15 +4,12 @@ The shard decides nothing. All shards get the same commands in the same order an
 merge, so they also ask for the same norms in the same order.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import defaultdict
 from collections.abc import Awaitable, Callable
 from contextlib import nullcontext
 from functools import partial
-from typing import TypeVar
 
 import numpy as np
 
@@ -33,8 +30,6 @@ from synchronizer_server.runner import Runner
 from synchronizer_server.shards.exchange import MatrixExchange
 from synchronizer_server.shards.inbox import Inbox
 from synchronizer_server.shards.ranges import Ranges
-
-T = TypeVar("T")
 
 
 class Rounds:
@@ -127,7 +122,7 @@ class Rounds:
         if not (global_step and self._ranges.precedes(fragment, position)):
             raise malformed(f"round {global_step} follows no version of fragment {fragment} here")
 
-    async def _compute(self, global_step: int, computation: Measuring[T]) -> T:
+    async def _compute[T](self, global_step: int, computation: Measuring[T]) -> T:
         """Runs a computation after the earlier ones of its round, with norms from all shards."""
 
         def resume(norms: Doubles | None) -> tuple[Sum, Doubles] | StopIteration:

@@ -1,7 +1,5 @@
 """A shard's end of the control stream: carries out its synchronizer's commands."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math
@@ -10,7 +8,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, M
 from contextlib import aclosing
 from dataclasses import replace
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 import grpc.aio
 
@@ -64,7 +62,6 @@ _DESCRIPTION_S: Final = 5.0
 _COPIES_AT_ONCE: Final = 2
 """One range crosses the link while another is requested, applied or written."""
 
-T = TypeVar("T")
 
 # Measures how long a shard works, as opposed to waiting for other processes.
 
@@ -86,7 +83,7 @@ class BusyClock:
         self._updated_at = now
         return self._seconds
 
-    def count(self, job: asyncio.Future[T]) -> asyncio.Future[T]:
+    def count[T](self, job: asyncio.Future[T]) -> asyncio.Future[T]:
         """Keeps the clock running until a job is done, and returns that job."""
         self._add_jobs(1)
         job.add_done_callback(lambda _: self._add_jobs(-1))
@@ -104,7 +101,7 @@ class TimedRunner(Runner):
         self._runner = runner
         self._clock = clock
 
-    def submit(self, job: Callable[[], T]) -> asyncio.Future[T]:
+    def submit[T](self, job: Callable[[], T]) -> asyncio.Future[T]:
         """See `Runner`."""
         return self._clock.count(self._runner.submit(job))
 
@@ -216,7 +213,7 @@ class Shard:
             raise not_connected()
         return self.session.rounds.inbox
 
-    async def updates(self, wanted: RangeRequest) -> AsyncGenerator[Update | None, None]:
+    async def updates(self, wanted: RangeRequest) -> AsyncGenerator[Update | None]:
         """See `RangeHolder`."""
         for update in await self.ranges_of(wanted.shard).updates(wanted):
             yield update
@@ -235,7 +232,7 @@ class Shard:
 
     async def control(
         self, first: pb.ControlRequest, requests: AsyncIterator[pb.ControlRequest]
-    ) -> AsyncGenerator[pb.ControlResponse, None]:
+    ) -> AsyncGenerator[pb.ControlResponse]:
         """Serves a control stream that began with ``first``, until it ends or is replaced.
 
         Raises:
@@ -315,7 +312,7 @@ class Session(Obeying):
 
     async def serve(
         self, requests: AsyncIterator[pb.ControlRequest]
-    ) -> AsyncGenerator[pb.ControlResponse, None]:
+    ) -> AsyncGenerator[pb.ControlResponse]:
         """Yields results and heartbeats until the stream ends."""
         if self._outbox.empty():
             self._spawn(self._read(requests))
@@ -531,7 +528,7 @@ class Session(Obeying):
 
     async def _copy(
         self, ranges: Ranges, source: str, fragment: int, version: Version, held: Version | None
-    ) -> AsyncGenerator[Incoming, None]:
+    ) -> AsyncGenerator[Incoming]:
         """Yields the files that the leader's shard sends for a version.
 
         Raises:
@@ -559,7 +556,7 @@ class Session(Obeying):
 
     async def _read_from(
         self, source: str, request: pb.ReadRequest, num_bytes: int = 0
-    ) -> AsyncGenerator[pb.ReadResponse, None]:
+    ) -> AsyncGenerator[pb.ReadResponse]:
         """Calls another shard's Read, with stripes if ``num_bytes`` is large and the link long."""
         if source not in self._sources:
             self._sources[source] = self._shard.dial(source)

@@ -4,8 +4,6 @@ All shards work at once, each on one fragment at a time. The ranges of a shard t
 snapshot pass through the synchronizer, which holds only one of them at a time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Sequence

@@ -1,7 +1,5 @@
 """Describes a synchronizer's shards for the status, whatever its role."""
 
-from __future__ import annotations
-
 from decoupled_diloco.v1 import admin_pb2 as pb
 from synchronizer_server.shards.group import Shards
 

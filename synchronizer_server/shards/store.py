@@ -1,7 +1,5 @@
 """A shard's volume: its log, and the files that say which run it belongs to."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path

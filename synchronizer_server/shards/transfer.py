@@ -1,12 +1,10 @@
 """Sends and receives the files of a range, which check themselves, in chunks."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 from collections.abc import AsyncGenerator, AsyncIterable, Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 import grpc.aio
 
@@ -20,9 +18,6 @@ from decoupled_diloco.rpc.wire import malformed
 from decoupled_diloco.storage.fragment_files import checksum_of
 from decoupled_diloco.storage.range_files import Position, RangeFile, Rebuilt, apply_file, using
 from decoupled_diloco.v1 import shard_pb2 as pb
-
-T = TypeVar("T")
-Message = TypeVar("Message", pb.ReadResponse, pb.WriteRequest)
 
 _MAX_BYTES_PER_ELEMENT: Final = 4 * (3 + MAX_EXTRA)
 """The largest state of any outer optimizer."""
@@ -48,7 +43,9 @@ class Outgoing(NamedTuple):
         )
         return cls(header, parts)
 
-    def messages(self, kind: type[Message]) -> Iterator[Message]:
+    def messages[Message: (pb.ReadResponse, pb.WriteRequest)](
+        self, kind: type[Message]
+    ) -> Iterator[Message]:
         """Yields the header, then the chunks."""
         yield kind(file=self.header)
         offset = 0
@@ -70,12 +67,12 @@ class Incoming(NamedTuple):
             return apply_file(self.file, io.BytesIO(self.content), before)
 
 
-async def receive_files(
+async def receive_files[Message: (pb.ReadResponse, pb.WriteRequest)](
     messages: AsyncIterable[Message],
     share: Share,
     size_of: Callable[[int], int],
     on_bytes: Callable[[int], object] = lambda _: None,
-) -> AsyncGenerator[Incoming, None]:
+) -> AsyncGenerator[Incoming]:
     """Yields the files in a stream.
 
     Args:
@@ -108,13 +105,13 @@ async def receive_files(
         raise DilocoError(Reason.TRUNCATED, f"the stream ended within {current[0].name}")
 
 
-async def response_of(call: Awaitable[T]) -> T:
+async def response_of[T](call: Awaitable[T]) -> T:
     """Returns the response of a call. Raises DilocoError."""
     with _as_errors():
         return await call
 
 
-async def responses_of(call: grpc.aio.UnaryStreamCall[Any, T]) -> AsyncGenerator[T, None]:
+async def responses_of[T](call: grpc.aio.UnaryStreamCall[Any, T]) -> AsyncGenerator[T]:
     """Yields the responses of a call, and cancels it when closed. Raises DilocoError."""
     try:
         responses = aiter(call)

@@ -1,7 +1,5 @@
 """Measures the event loop's delay, which every stream suffers when the loop is blocked."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final
 

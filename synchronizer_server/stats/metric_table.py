@@ -4,8 +4,6 @@ Learner ids may never return, so a series with the label ``learner`` ends when t
 or `FORGOTTEN_S` after its last heartbeat. At most `MOST_LEARNERS` learners have series.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from decoupled_diloco.security.validity import ValidityMetrics

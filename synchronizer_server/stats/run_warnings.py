@@ -4,8 +4,6 @@ Status, status page and metrics show this list. The console, the report and the 
 scenario follow from it too.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping

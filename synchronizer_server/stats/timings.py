@@ -1,7 +1,5 @@
 """Durations and failures of the leader's work. They are only reported and never affect it."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

@@ -1,7 +1,5 @@
 """Totals of the current term, and conversion between the core's state and round records."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """The arguments and results of a store's methods, and the rules that they must obey."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from types import MappingProxyType

@@ -1,7 +1,5 @@
 """Writes a run's curves outside the store's runner, so that no commit waits for them."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 

@@ -1,7 +1,5 @@
 """A committed record together with the files of its versions."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from decoupled_diloco.outer import FragmentState

@@ -29,8 +29,6 @@ The seed, the start of a term and a standby's first record of a term are always 
 whose fragments are in shards, see `synchronizer_server.shards.group`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import logging
@@ -43,10 +41,10 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Final, get_args
 
+from decoupled_diloco import presence
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, reach
 from decoupled_diloco.outer import FragmentState
-from decoupled_diloco.storage import presence
 from decoupled_diloco.storage.buffer_sets import BufferSet
 from decoupled_diloco.storage.curve_files import encode_curves, read_curve_files
 from decoupled_diloco.storage.cuts import StoredCut

@@ -3,8 +3,6 @@
 Each is an object with a ``checksum``: SHA-256 of the canonical JSON of the rest.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import hashlib
 

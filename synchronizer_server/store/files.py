@@ -1,7 +1,5 @@
 """Crash-safe file operations: atomic writes, error translation and the single writer's lock."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import threading
@@ -10,10 +8,9 @@ from io import BufferedIOBase
 from pathlib import Path
 from typing import Final
 
-from decoupled_diloco import open_files
+from decoupled_diloco import open_files, presence
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.files import NO_ROOM, make_private_folder
-from decoupled_diloco.storage import presence
 from decoupled_diloco.storage.fragment_files import BLOCK_BYTES, LogEntry, checksum_of
 from decoupled_diloco.storage.range_files import RangeFile, read_facts
 from synchronizer_server.store.volume import Pause, volume_of
@@ -151,7 +148,7 @@ def _temporary(path: Path, num_bytes: int) -> Iterator[Path]:
     with storage_errors(path, num_bytes=num_bytes):
         try:
             yield temporary
-        except (OSError, DilocoError):
+        except OSError, DilocoError:
             with contextlib.suppress(OSError):
                 temporary.unlink(missing_ok=True)
             raise
@@ -231,7 +228,7 @@ class WriterLock:
             try:
                 if self._lock.is_held() and all(map(self._volume.exists, others)):
                     return
-            except (FileNotFoundError, FileExistsError, NotADirectoryError):
+            except FileNotFoundError, FileExistsError, NotADirectoryError:
                 pass
         raise DilocoError(
             Reason.STORE_REMOVED,

@@ -1,7 +1,5 @@
 """A store's identity: its stable id, any forced promotion, and the standbys of its last term."""
 
-from __future__ import annotations
-
 import json
 import re
 import secrets

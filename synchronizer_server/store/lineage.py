@@ -1,15 +1,13 @@
 """Loads the records and fragments that a synchronizer resumes from."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
+from decoupled_diloco import presence
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.outer import FragmentState
-from decoupled_diloco.storage import presence
 from decoupled_diloco.storage.cuts import StoredCut
 from decoupled_diloco.storage.records import DAMAGE, corrupt, newest_complete, readable
 from synchronizer_server.core.records import RoundRecord

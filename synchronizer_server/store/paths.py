@@ -1,13 +1,12 @@
 """Names and lists the files in a store's directory."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import lru_cache, partial
 from pathlib import Path
 from typing import Final
 
-from decoupled_diloco.storage import presence, records
+from decoupled_diloco import presence
+from decoupled_diloco.storage import records
 from decoupled_diloco.storage import store_format as names
 from decoupled_diloco.storage.named_files import NAMED_FILE
 from decoupled_diloco.storage.range_files import RangeFile

@@ -1,7 +1,5 @@
 """The file that holds the position of each data shard, in a store and in its snapshots."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import NamedTuple, Self

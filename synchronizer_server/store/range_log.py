@@ -12,8 +12,6 @@ A version of a range goes through these steps:
 Readers run beside all this. They `hold` the files that they are about to read.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import threading
@@ -28,12 +26,12 @@ from io import BufferedIOBase
 from pathlib import Path
 from typing import Final
 
+from decoupled_diloco import presence
 from decoupled_diloco.codecs import Payload
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, reach
 from decoupled_diloco.layout import Share
 from decoupled_diloco.outer import FragmentState
-from decoupled_diloco.storage import presence
 from decoupled_diloco.storage.fragment_files import LogEntry, read_entry_base
 from decoupled_diloco.storage.range_files import (
     Position,

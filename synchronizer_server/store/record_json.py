@@ -13,8 +13,6 @@ types must match exactly. Only ``extensions`` may have unknown keys, which a rea
 new data belongs there.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from dataclasses import replace

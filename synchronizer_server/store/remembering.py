@@ -4,16 +4,10 @@ JSON is encoded and decoded without releasing the GIL. On a slow machine that ca
 to a shard, and the next connection would break in the same way.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
-from typing import ParamSpec, TypeVar
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 
-def remembering_last(function: Callable[P, T]) -> Callable[P, T]:
+def remembering_last[**P, T](function: Callable[P, T]) -> Callable[P, T]:
     """Caches the last call, even with unhashable arguments. Do not mutate them or the result."""
     last: list[tuple[object, T]] = []
 

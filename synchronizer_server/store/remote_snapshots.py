@@ -5,8 +5,6 @@ last. Learners and shards upload their files themselves. Every method blocks on 
 raises the errors of `decoupled_diloco.storage.objects`.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections.abc import Callable, Iterator

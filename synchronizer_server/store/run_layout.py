@@ -1,7 +1,5 @@
 """Rebuilds a run's layout, and the settings that were settled with it, from its description."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import asdict
 from typing import Any, Final, NamedTuple

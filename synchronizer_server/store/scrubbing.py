@@ -1,7 +1,5 @@
 """Finds damaged files while the process still has their contents in memory, and rewrites them."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -4,8 +4,6 @@ Shards write one checkpoint for each range. These can be read into the ranges of
 shards, or into whole fragments.
 """
 
-from __future__ import annotations
-
 import io
 import re
 import secrets

@@ -23,8 +23,6 @@ A store that is about to drop rounds *rescues* them first, with `begin_rescue` a
 Shards add their files in between. Only an operator removes such a snapshot.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import errno
@@ -34,9 +32,10 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Final
 
+from decoupled_diloco import presence
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, reach
-from decoupled_diloco.storage import objects, presence
+from decoupled_diloco.storage import objects
 from decoupled_diloco.storage.buffer_sets import BufferSet
 from decoupled_diloco.storage.cuts import StoredCut
 from decoupled_diloco.storage.discard_marks import MARK_SUFFIX, read_marks, remove_mark

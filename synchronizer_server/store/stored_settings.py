@@ -5,8 +5,6 @@ standbys compare byte for byte. Every synchronizer writes the file of its own st
 A standby follows only a leader with equal settings, so the files of a run agree.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 from collections.abc import Iterator, Mapping
@@ -14,12 +12,12 @@ from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any, Final
 
+from decoupled_diloco import presence
 from decoupled_diloco.config.fields import settings_of
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.outer_registry import MissingOptimizerError
 from decoupled_diloco.recipes import CLASSIC, LONG_INTERVAL, has_short_interval
 from decoupled_diloco.settings import RunSettings
-from decoupled_diloco.storage import presence
 from decoupled_diloco.storage.run_identity import parent_of
 from synchronizer_server.compat.stores import required_settings
 from synchronizer_server.core.records import RoundRecord
@@ -164,7 +162,7 @@ def trainer_values(text: str) -> dict[str, Any]:
     """Returns the trainer's non-empty settings. Invalid JSON is left for learners to report."""
     try:
         return {name: value for name, value in dict(json.loads(text)).items() if value != ""}
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         return {}
 
 
@@ -190,7 +188,7 @@ def newest_record(paths: StorePaths) -> RoundRecord | None:
     for _, _, path in reversed(paths.records()):
         try:
             return decode_record(read_if_exists(path) or b"", paths).record
-        except (DilocoError, OSError):
+        except DilocoError, OSError:
             continue
     return None
 

@@ -4,8 +4,6 @@ Both reach their files only through the methods of `Path` and through the path's
 through ``os``. The fault simulation can therefore run them unchanged on paths in memory.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import fcntl
@@ -18,10 +16,9 @@ from typing import Final, Protocol
 
 import numpy as np
 
-from decoupled_diloco import machine, memory
+from decoupled_diloco import machine, memory, presence
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.files import fsync_path
-from decoupled_diloco.storage import presence
 from decoupled_diloco.storage.fragment_files import BLOCK_BYTES, MIN_DIRECT_BYTES
 
 _DIRECT_BUFFER_BYTES: Final = 1 << 22
@@ -122,7 +119,7 @@ def _bypass_cache(descriptor: int) -> bool:
     """
     try:
         fcntl.fcntl(descriptor, fcntl.F_SETFL, os.O_DIRECT)
-    except (AttributeError, OSError):
+    except AttributeError, OSError:
         return False
     return True
 

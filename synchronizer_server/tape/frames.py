@@ -5,8 +5,6 @@ these eight bytes, and the payload, a `TapeFrame`. The header has its own checks
 length is never mistaken for a write torn by a crash.
 """
 
-from __future__ import annotations
-
 import os
 import struct
 import zlib

@@ -5,8 +5,6 @@ with any release, so a term's first input names the release that wrote it, and o
 reads the others.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Reads a tape: the files of all terms of a run, from any of its synchronizers."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Converts the core's decisions into tape records, without files, clocks or tensors."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 from collections import defaultdict

@@ -5,8 +5,6 @@ holds a round that the tape lacks, unless the tape's storage hangs. Every few se
 synced to disk, and the learners' traces are then acknowledged.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno
@@ -21,11 +19,11 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
+from decoupled_diloco import presence
 from decoupled_diloco.files import fsync_path
 from decoupled_diloco.layout import AUTO
 from decoupled_diloco.recipes import CLASSIC
 from decoupled_diloco.spool import Spool
-from decoupled_diloco.storage import presence
 from decoupled_diloco.telemetry.metrics import version
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1.tape_pb2 import TapeFrame, TapeInput
@@ -39,6 +37,7 @@ from synchronizer_server.runner import Runner
 from synchronizer_server.tape.frames import PREAMBLE, SUFFIX, Framer
 from synchronizer_server.tape.inputs import Start, effects_to_json, input_to_json
 from synchronizer_server.tape.recorder import Recorder, settings_json, term_record
+from synchronizer_server.tasks import shield
 
 logger = logging.getLogger(__name__)
 
@@ -405,7 +404,7 @@ class TapeSession:
         known = dict(self._known)
         self._owed = {}
         # Shielded, because cancelling a queued job would lose its records.
-        if await asyncio.shield(self._runner.submit(self.cut(sync=True))):
+        if await shield(self._runner.submit(self.cut(sync=True))):
             for learner_id, incarnation in owed.items():
                 traced = Traced(process=known[learner_id][0], num_entries=known[learner_id][1])
                 send(learner_id, incarnation, pb.ReportResponse(traced=traced))

@@ -1,7 +1,5 @@
 """Synthetic tapes: a simulation writes the schedule, and a replay trains it (paper 6.1)."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Describes the parts of a Helm chart that an upgrade depends on, for any version of the chart."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Fixtures that repeat a test for each release."""
 
-from __future__ import annotations
-
 import fcntl
 import functools
 import os

@@ -1,7 +1,5 @@
 """Continues the scripts that a release has interrupted; see record_scripts.py."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

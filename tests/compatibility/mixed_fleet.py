@@ -1,7 +1,5 @@
 """A fleet with a standby whose processes run the sources of different releases."""
 
-from __future__ import annotations
-
 import contextlib
 import sys
 from pathlib import Path

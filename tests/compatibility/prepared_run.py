@@ -1,7 +1,5 @@
 """A short run of the shipped trainer, whose directory any release can prepare."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tests.compatibility.versions import ROOT, Source

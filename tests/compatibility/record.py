@@ -13,8 +13,6 @@ Run it only to record more than is recorded already. It extracts the release's c
 history and calls itself again with that source first on the path.
 """
 
-from __future__ import annotations
-
 import importlib
 import inspect
 import json

@@ -1,7 +1,5 @@
 """Writes learner checkpoints with whichever version is imported; record.py calls it."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import tempfile

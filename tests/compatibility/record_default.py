@@ -4,8 +4,6 @@ Two learners take one step per round, and only add. The run therefore has the sa
 and on any processor.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

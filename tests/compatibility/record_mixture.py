@@ -3,8 +3,6 @@
 Its round records have extensions, with two named sources.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

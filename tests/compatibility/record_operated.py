@@ -3,8 +3,6 @@
 Usage: python -m tests.compatibility.record_operated FOLDER. Leave a release's folder as it is.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

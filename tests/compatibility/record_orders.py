@@ -3,8 +3,6 @@
 The archive also has the checkpoint of an optimizer that learns a value in its group.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

@@ -4,8 +4,6 @@ Usage: record_positions.py FOLDER [ADDRESS]. With the address of a new synchroni
 store gets the ``positions.json`` of the fixture.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import sys

@@ -4,8 +4,6 @@ Each script trains one epoch, in one process or in several. Its functions use on
 0.5.0 has, so the tests continue the same scripts with today's code.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import shutil

@@ -5,8 +5,6 @@
 The files must open with every later version, so run it only to add to them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import json

@@ -1,7 +1,5 @@
 """Writes checkpoints with records of loaders, and with the optimizer state of each rank."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import tempfile

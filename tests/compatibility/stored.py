@@ -3,8 +3,6 @@
 record.py keeps what the released version reads, and the tests compare today's readings with it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import re

@@ -1,7 +1,5 @@
 """Describes the public surface of whichever version is imported, through its stable paths only."""
 
-from __future__ import annotations
-
 import inspect
 import tomllib
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Stored buffers open with or without the constants and the description for exports."""
 
-from __future__ import annotations
-
 import shutil
 import zlib
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Learner checkpoints of formats 2 and 3 open with the values that record_checkpoints.py wrote."""
 
-from __future__ import annotations
-
 import json
 import tarfile
 

@@ -1,7 +1,5 @@
 """A learner's state of format 2, which an island writes, has versions but no published copies."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

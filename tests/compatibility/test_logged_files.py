@@ -1,7 +1,5 @@
 """Files in the store formats 2 and 5 open with the values that were recorded with them."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import platform

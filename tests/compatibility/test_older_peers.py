@@ -1,7 +1,5 @@
 """A process of release 0.7.0 and one of today's refuse each other with one clear error."""
 
-from __future__ import annotations
-
 import contextlib
 
 import pytest

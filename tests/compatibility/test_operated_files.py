@@ -1,7 +1,5 @@
 """The stores and tapes that record_operated.py wrote keep their meaning."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

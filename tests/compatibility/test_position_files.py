@@ -1,7 +1,5 @@
 """The data positions that record_positions.py wrote continue with the rest of their epoch."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

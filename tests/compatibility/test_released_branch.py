@@ -1,7 +1,5 @@
 """A release's branch opens and resumes, and a new branch begins at a release's snapshot."""
 
-from __future__ import annotations
-
 import pytest
 from safetensors.torch import load_file
 

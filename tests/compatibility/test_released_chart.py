@@ -1,7 +1,5 @@
 """An installation of a released chart can be upgraded with the values that it has."""
 
-from __future__ import annotations
-
 import json
 import shutil
 

@@ -1,7 +1,5 @@
 """A run of a release's default recipe keeps its arithmetic, whatever that recipe is today."""
 
-from __future__ import annotations
-
 import shutil
 from collections import Counter
 

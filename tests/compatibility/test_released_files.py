@@ -1,13 +1,10 @@
 """Files that a release wrote open today, with the values that it read from them."""
 
-from __future__ import annotations
-
 import json
 from http import HTTPStatus
 from urllib.request import ProxyHandler, build_opener
 
 import pytest
-import torch
 from safetensors.torch import load_file
 
 from synchronizer_server.tape.reader import Tape
@@ -76,7 +73,6 @@ def test_learner_checkpoint_has_the_same_state(release, readings, name):
     )
 
 
-@pytest.mark.skipif(torch.__version__ < "2.9", reason="the extra dcp needs torch 2.9")
 def test_distributed_checkpoint_restores_model_optimizer_and_learner(release, readings):
     from learner_client.integrations.dcp import load_checkpoint
 

@@ -1,7 +1,5 @@
 """Learners of the previous release train beside today's, under a synchronizer of either version."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from pathlib import Path

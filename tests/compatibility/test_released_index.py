@@ -1,7 +1,5 @@
 """A release's indexed corpus gives the same batches today, and its sources the same corpus."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """The checkpoints and states that a release's islands wrote open with the same values."""
 
-from __future__ import annotations
-
 import contextlib
 
 import pytest

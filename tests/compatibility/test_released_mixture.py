@@ -1,7 +1,5 @@
 """A release's run on named sources keeps its places in them, and its discarded snapshots."""
 
-from __future__ import annotations
-
 import pytest
 
 from synchronizer_server.store.paths import StorePaths

@@ -1,7 +1,5 @@
 """A release's block shuffles, grown sources and learned group values continue."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.compatibility.record_orders import count_after, next_samples

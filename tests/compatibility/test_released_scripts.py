@@ -1,7 +1,5 @@
 """A script that a release has interrupted trains the rest of its epoch, and nothing else."""
 
-from __future__ import annotations
-
 import pytest
 
 from decoupled_diloco.values.work import Work

@@ -1,7 +1,5 @@
 """A release's checkpoints continue every loader, and give each rank its own optimizer state."""
 
-from __future__ import annotations
-
 import contextlib
 
 import pytest

@@ -1,7 +1,5 @@
 """A store whose records name their files is converted once, when it is opened."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import itertools

@@ -3,15 +3,12 @@
 Each retired name has its upgrade step in the changelog. Additions are free.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import importlib
 import inspect
 
 import pytest
-import torch
 from click.testing import CliRunner
 
 from diloco_fleet.cli import diloco
@@ -59,8 +56,6 @@ def check_call(value: object, recorded: str) -> None:
 def test_public_names_exist_and_take_the_same_arguments(path):
     if path in LIBRARIES:
         pytest.importorskip(LIBRARIES[path], reason="make test-integrations or test-jax checks it")
-    if path == "learner_client.integrations.dcp" and torch.__version__ < "2.9":
-        pytest.skip("the extra dcp needs torch 2.9")
     module = importlib.import_module(path)
     broken = {}
     for name, parameters in SURFACE["python"][path].items():

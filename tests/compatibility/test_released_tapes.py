@@ -1,7 +1,5 @@
 """A release's full tapes of unequal learners and of relays replay today."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

@@ -1,7 +1,5 @@
 """A fleet of the previous release is upgraded process by process while it trains."""
 
-from __future__ import annotations
-
 import contextlib
 
 import pytest

@@ -1,7 +1,5 @@
 """Runs and checkpoints of release 0.3.0 whose names have a wrapper's prefix still resume."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from safetensors.torch import load_file

@@ -1,7 +1,5 @@
 """Stores in format 3 open with what record_shards.py wrote, and earlier ones move into shards."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import shutil

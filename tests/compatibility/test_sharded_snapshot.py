@@ -1,7 +1,5 @@
 """A snapshot that shards wrote opens with the values that record_shards.py recorded."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Runs commands and scripts with today's source or with that of a release."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """The Helm chart passes the checks of the manifests, and obeys its values."""
 
-from __future__ import annotations
-
 import base64
 import json
 import re

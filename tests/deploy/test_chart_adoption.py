@@ -1,7 +1,5 @@
 """The chart takes over a fleet of the kustomize manifests of 0.8.0, as k8s/README.md describes."""
 
-from __future__ import annotations
-
 import re
 import shutil
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The caretaker does its chores against a fake API that enforces the chart's Role."""
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import json

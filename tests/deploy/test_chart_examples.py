@@ -1,7 +1,5 @@
 """The examples in k8s/examples work with the chart."""
 
-from __future__ import annotations
-
 import pytest
 import yaml
 

@@ -1,7 +1,5 @@
 """The chart gives an island a fast network on request, and changes nothing otherwise."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

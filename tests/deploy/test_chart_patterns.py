@@ -1,7 +1,5 @@
 """The chart's schema accepts the texts that the programs read, and refuses the others."""
 
-from __future__ import annotations
-
 import json
 import re
 

@@ -1,7 +1,5 @@
 """`diloco plan --values` writes values that the chart accepts and that hold the planned run."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The chart fits a platform's rules for pods, a hub without DNS names, and islands that shrink."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """The chart agrees with the programs, settings, exit codes, compose/ and the docs."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """The chart's pods reach the hub through an outbound HTTP proxy, and each other without it."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

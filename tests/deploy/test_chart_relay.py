@@ -1,7 +1,5 @@
 """One value gives a datacenter a relay, with its names, certificate and network policies."""
 
-from __future__ import annotations
-
 import base64
 import json
 

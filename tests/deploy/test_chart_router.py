@@ -1,7 +1,5 @@
 """Other clusters reach the shards through the chart's router, and so does a remote standby."""
 
-from __future__ import annotations
-
 import json
 import re
 

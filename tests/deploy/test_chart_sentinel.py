@@ -1,7 +1,5 @@
 """The chart's Redis and Sentinel containers, run as processes on loopback."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """Static checks of compose/ and the Dockerfile. No container engine is needed."""
 
-from __future__ import annotations
-
 import fnmatch
 import re
 import subprocess

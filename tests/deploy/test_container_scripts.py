@@ -1,7 +1,5 @@
 """The scripts of the container tests, with scripted fakes in place of Docker."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """The dashboard is one that Grafana loads, by Grafana's own model of dashboards."""
 
-from __future__ import annotations
-
 import copy
 import json
 import typing

@@ -1,7 +1,5 @@
 """Access rules of a real Redis, started as the chart starts it with TLS."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -1,7 +1,5 @@
 """The chart and its examples fit the strict schemas of the newest Kubernetes versions at hand."""
 
-from __future__ import annotations
-
 import functools
 import json
 import warnings

@@ -1,7 +1,5 @@
 """The cluster tests' helpers and scripts, with a fake `kubectl` instead of a cluster."""
 
-from __future__ import annotations
-
 import copy
 import itertools
 import json

@@ -1,7 +1,5 @@
 """The chart's shards: addresses, volumes, network policies, placement and the budget."""
 
-from __future__ import annotations
-
 import pytest
 
 from synchronizer_server.settings import ServerSettings

@@ -1,7 +1,5 @@
 """Sizes that docs/scale-out.md names follow from its formulas; the chart asks for them."""
 
-from __future__ import annotations
-
 import math
 import re
 

@@ -1,7 +1,5 @@
 """The chart's network policies hold together, and each structural check catches its fault."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

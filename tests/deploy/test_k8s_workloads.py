@@ -1,7 +1,5 @@
 """Each check of the workloads catches its fault in a release of the chart."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

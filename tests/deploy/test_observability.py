@@ -1,7 +1,5 @@
 """Dashboard, alert rules and documents speak of metrics that the code exports, and of no others."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

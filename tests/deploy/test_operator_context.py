@@ -1,7 +1,5 @@
 """Operator commands reach a fleet through a fake Kubernetes API, with the real kubectl."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import json

@@ -1,7 +1,5 @@
 """k8s/playground.sh with fake Docker, kind and clusters. test_tutorial.py has real ones."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """The chart's default containers train on loopback, with the Secrets that its caretaker fills."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

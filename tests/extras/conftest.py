@@ -1,7 +1,5 @@
 """Tests of integrations, with the real libraries: `make test-integrations`."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 

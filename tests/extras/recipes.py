@@ -1,7 +1,5 @@
 """Short scripts of both trainers, which show the numbers, rates and data of their steps."""
 
-from __future__ import annotations
-
 import contextlib
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """A running synchronizer, and helpers to start programs that join it."""
 
-from __future__ import annotations
-
 import contextlib
 import subprocess
 import sys

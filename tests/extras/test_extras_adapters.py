@@ -1,7 +1,5 @@
 """The export of a PEFT model is an adapter that gives the learners' model."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Trainers count their tokens, resume in phase with the fleet, and always leave cleanly."""
 
-from __future__ import annotations
-
 import os
 import signal
 from concurrent.futures import ThreadPoolExecutor

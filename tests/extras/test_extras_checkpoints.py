@@ -1,7 +1,5 @@
 """The learner's own checkpoints, with the trainers, loaders and optimizers of other libraries."""
 
-from __future__ import annotations
-
 from itertools import islice
 
 import pytest

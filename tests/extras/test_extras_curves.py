@@ -1,7 +1,5 @@
 """`diloco report --tracker` writes a run's curves for TensorBoard and an offline W&B run."""
 
-from __future__ import annotations
-
 import pytest
 import wandb
 from click.testing import CliRunner

@@ -3,8 +3,6 @@
 Only the ranks import the libraries, after they have their device.
 """
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch.distributed.fsdp import fully_shard

@@ -1,7 +1,5 @@
 """Without any option, the trainers of a fleet together do what their script would do alone."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import sys

@@ -1,7 +1,5 @@
 """The examples run as a user runs them, and learn."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

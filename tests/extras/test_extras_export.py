@@ -1,7 +1,5 @@
 """``from_pretrained`` loads an export as it is."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from safetensors.torch import load_file

@@ -1,7 +1,5 @@
 """What ``Fabric.setup`` returns trains under the names of the model, and never silently alone."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -3,8 +3,6 @@
 `make proof-pretraining` runs many more seeds.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.learner.generated.pretraining.recipes import drawn

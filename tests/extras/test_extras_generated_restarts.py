@@ -3,8 +3,6 @@
 `make proof-scripts` runs many more seeds.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.learner.generated.chains import recipes as chains

@@ -1,7 +1,5 @@
 """A user's script keeps its optimizer state, bit for bit, through a kill, a stop and a restore."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

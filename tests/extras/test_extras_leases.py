@@ -1,7 +1,5 @@
 """On leases, one trainer does what it would do alone, also through restarts and in stages."""
 
-from __future__ import annotations
-
 import itertools
 from collections import Counter
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """torchao's low-bit optimizers, whose state is a tensor subclass, train, recover and resume."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 

@@ -1,7 +1,5 @@
 """``ShardedStream`` never takes one mixture of streams for another in silence."""
 
-from __future__ import annotations
-
 import zlib
 
 import datasets

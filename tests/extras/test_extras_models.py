@@ -1,7 +1,5 @@
 """The shipped trainer with Hugging Face models, and its exports as transformers reads them."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import shutil

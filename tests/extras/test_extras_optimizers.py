@@ -1,7 +1,5 @@
 """The optimizers that the manual names keep the length of their steps through every recovery."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

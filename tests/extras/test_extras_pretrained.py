@@ -1,7 +1,5 @@
 """The distilgpt2 example with a tiny GPT-2: launched, broken and exported with our tools."""
 
-from __future__ import annotations
-
 import json
 import re
 import sys

@@ -1,7 +1,5 @@
 """Streams and trainers continue from the positions and counts that a release has stored."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.compatibility import record_scripts as scripts

@@ -1,7 +1,5 @@
 """The callbacks report each step's loss and tokens, and mark the folders of an unfinished model."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import os

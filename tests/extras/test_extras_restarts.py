@@ -1,7 +1,5 @@
 """An interrupted trainer takes the steps of one without a fleet: same numbers, rates and data."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import shutil

@@ -1,7 +1,5 @@
 """Snapshots, restore, export and training data against a real S3 server on loopback."""
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import os

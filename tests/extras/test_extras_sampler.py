@@ -1,7 +1,5 @@
 """Both trainers take the manual's loader, with a mixture of documents that are packed into rows."""
 
-from __future__ import annotations
-
 import pickle
 
 import lightning.pytorch as pl

@@ -1,7 +1,5 @@
 """The trainers of TRL and sentence-transformers take the manual's loader, with their collators."""
 
-from __future__ import annotations
-
 import pytest
 import sentence_transformers
 import tokenizers

@@ -1,7 +1,5 @@
 """Under both callbacks the learning rate follows the fleet's progress, and ends with the run."""
 
-from __future__ import annotations
-
 import itertools
 import math
 

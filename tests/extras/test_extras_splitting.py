@@ -1,7 +1,5 @@
 """With ``split_data`` and fixed shards, the learners' shares cover the data once."""
 
-from __future__ import annotations
-
 import datasets
 import pytest
 import torch

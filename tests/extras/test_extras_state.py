@@ -1,7 +1,5 @@
 """Loaders share the data without overlap, and DCP resumes exactly and without pickle."""
 
-from __future__ import annotations
-
 import contextlib
 import pickle
 from itertools import islice

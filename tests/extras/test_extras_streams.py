@@ -1,7 +1,5 @@
 """The shares of a ``ShardedStream`` are even, and together hold each of its rows once."""
 
-from __future__ import annotations
-
 from itertools import islice
 from types import SimpleNamespace
 

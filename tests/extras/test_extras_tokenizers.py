@@ -1,7 +1,5 @@
 """A trainer with another vocabulary gets a warning, and one with other special tokens does not."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

@@ -1,7 +1,5 @@
 """The launcher's option makes an unchanged script a learner, or with FSDP2 an island."""
 
-from __future__ import annotations
-
 import json
 import shlex
 import sys

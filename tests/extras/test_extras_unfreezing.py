@@ -1,7 +1,5 @@
 """Parameters that a trainer unfreezes in mid-run are merged like the others."""
 
-from __future__ import annotations
-
 import lightning.pytorch as pl
 import pytest
 import torch

@@ -1,7 +1,5 @@
 """Small trainers of both libraries, each with a callback."""
 
-from __future__ import annotations
-
 import lightning.pytorch as pl
 import pytest
 import torch

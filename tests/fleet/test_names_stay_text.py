@@ -1,7 +1,5 @@
 """Users' names reach the terminal, Markdown and plots as text, whatever markup they resemble."""
 
-from __future__ import annotations
-
 import dataclasses
 import html
 import io

@@ -1,7 +1,5 @@
 """Files, variables and flags of all programs accept units, and explain what they refuse."""
 
-from __future__ import annotations
-
 import re
 
 import click

@@ -3,8 +3,6 @@
 The record stays on the device until the end, because reading it would hide a missing wait.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import time

@@ -1,7 +1,5 @@
 """Common ways to put a small model and its optimizer on a device."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial

@@ -1,7 +1,5 @@
 """Checkpoints read the device once, and state returns to where it was."""
 
-from __future__ import annotations
-
 from unittest import mock
 
 import pytest

@@ -1,7 +1,5 @@
 """A process creates a CUDA context only on the GPU of its model."""
 
-from __future__ import annotations
-
 import gc
 import sys
 import threading

@@ -1,7 +1,5 @@
 """The checks of a script's weights act on a device as on the CPU, and do not drain it."""
 
-from __future__ import annotations
-
 import copy
 from unittest import mock
 

@@ -1,7 +1,5 @@
 """`diloco run` divides the stand-in's devices among programs that know nothing of it."""
 
-from __future__ import annotations
-
 import json
 import sys
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """A learner or island on a device goes through everything that a long run brings."""
 
-from __future__ import annotations
-
 import subprocess
 import tempfile
 from pathlib import Path

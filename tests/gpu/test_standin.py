@@ -1,7 +1,5 @@
 """The stand-in device refuses, delays and reports what CUDA would. The other tests rely on that."""
 
-from __future__ import annotations
-
 import copy
 import io
 import subprocess

@@ -1,7 +1,5 @@
 """Measures what a learner adds to a step, beside what `diloco plan` computes, for the report."""
 
-from __future__ import annotations
-
 import math
 import os
 import time

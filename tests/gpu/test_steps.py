@@ -1,7 +1,5 @@
 """A step waits for the step before it, and never for its own work on the device."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -4,8 +4,6 @@ Started on several nodes with torchrun's variables, as `diloco doctor --island` 
 all of them.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Transfers keep their order and their bound however far the device lags."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from types import ModuleType

@@ -1,7 +1,5 @@
 """Takes a third-party trainer on a device through a whole run, and through its extension."""
 
-from __future__ import annotations
-
 import os
 import pkgutil
 

@@ -9,8 +9,6 @@ the undisturbed fleet's, network calls of training threads, participation and me
     make proof-failover ARGS="--kills 5 --no-write"
 """
 
-from __future__ import annotations
-
 import json
 import os
 import platform

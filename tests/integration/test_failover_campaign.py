@@ -1,7 +1,5 @@
 """How the failover campaign reads metrics, and which results it rejects."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """A real Prometheus, with the shipped rules and intervals, watches a fleet enter a crash loop."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from pathlib import Path

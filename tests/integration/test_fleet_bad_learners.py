@@ -1,7 +1,5 @@
 """Learners that do not fit or go wrong, against a running fleet that must not notice."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Iterator

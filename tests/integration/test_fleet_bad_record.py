@@ -1,7 +1,5 @@
 """A bad record in an island, where rank 0 holds the data leases and another rank may fail."""
 
-from __future__ import annotations
-
 import sys
 from contextlib import closing
 

@@ -1,7 +1,5 @@
 """`diloco run --branch-from` beside the running parent, for a script and for an island."""
 
-from __future__ import annotations
-
 import sys
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """One scenario on a real fleet: faults are injected, healed and judged, then cleaned up."""
 
-from __future__ import annotations
-
 import json
 import os
 import sys

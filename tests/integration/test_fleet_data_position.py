@@ -1,7 +1,5 @@
 """A script's data continues under `diloco run` when it dies together with the leader."""
 
-from __future__ import annotations
-
 import sys
 from contextlib import closing
 

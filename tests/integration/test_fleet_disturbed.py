@@ -3,8 +3,6 @@
 The tests share the fleet and run in order; each waits until the fleet has recovered.
 """
 
-from __future__ import annotations
-
 import math
 import signal
 import time

@@ -1,7 +1,5 @@
 """A user's evaluator lives through a failover, and its last figure is that of the export."""
 
-from __future__ import annotations
-
 import json
 import shlex
 import sys

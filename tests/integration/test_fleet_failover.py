@@ -1,7 +1,5 @@
 """A fleet with a standby: leaders, Redis and at last all of it fail, one after the other."""
 
-from __future__ import annotations
-
 import shutil
 import signal
 from collections.abc import Iterator

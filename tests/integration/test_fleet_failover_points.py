@@ -3,8 +3,6 @@
 The tests share one fleet with a standby and run in order; each begins with a standby in sync.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 

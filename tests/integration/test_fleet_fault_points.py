@@ -3,8 +3,6 @@
 The tests share one fleet and run in order; each waits until the fleet has recovered.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any

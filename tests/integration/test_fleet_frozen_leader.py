@@ -1,7 +1,5 @@
 """A leader without a standby freezes, and wakes to a backlog of step reports."""
 
-from __future__ import annotations
-
 import math
 from pathlib import Path
 from statistics import median

@@ -1,7 +1,5 @@
 """A fleet whose links are cut, delayed and healed: a partitioned learner drops out and rejoins."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 

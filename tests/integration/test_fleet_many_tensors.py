@@ -1,7 +1,5 @@
 """A model with 100,000 tensors does all that a model of few tensors does."""
 
-from __future__ import annotations
-
 import sys
 from contextlib import closing
 from pathlib import Path

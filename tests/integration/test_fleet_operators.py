@@ -4,8 +4,6 @@ the next.
 The tests share one fleet with a standby and leased data, and run in order.
 """
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """A real browser watches a real fleet through a spike, a NaN, a failover and the run's end."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from contextlib import closing

@@ -1,7 +1,5 @@
 """FSDP2 with tensor parallelism, a pipeline and a single process train one model on real text."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 
 import pytest

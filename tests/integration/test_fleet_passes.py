@@ -1,7 +1,5 @@
 """A script's passes end a run whose processes start as in Compose and the chart."""
 
-from __future__ import annotations
-
 import shlex
 import sys
 from contextlib import ExitStack

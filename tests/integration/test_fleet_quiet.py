@@ -1,7 +1,5 @@
 """A healthy run logs no warning, in any process, from its start to its end."""
 
-from __future__ import annotations
-
 import json
 import re
 from contextlib import closing

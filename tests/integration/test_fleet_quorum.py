@@ -1,7 +1,5 @@
 """The quorum needs every learner and one is dead: the fleet waits and reports why."""
 
-from __future__ import annotations
-
 import json
 import signal
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 Everything runs over gRPC in processes of its own.
 """
 
-from __future__ import annotations
-
 import signal
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Bad input to a real `diloco run`: one clear line, a reason, an exit code, and nothing left."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from pathlib import Path

@@ -3,8 +3,6 @@
 The tests of a class share one fleet. Each begins with rounds that advance, and a standby in sync.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import resource

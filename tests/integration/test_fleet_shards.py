@@ -1,7 +1,5 @@
 """The commands that work on a run directory, for runs of ``diloco run --shards``."""
 
-from __future__ import annotations
-
 import re
 import shutil
 from contextlib import closing

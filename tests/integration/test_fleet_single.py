@@ -3,8 +3,6 @@
 The tests share one run directory and run in order.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

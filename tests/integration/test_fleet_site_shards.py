@@ -1,7 +1,5 @@
 """A synchronizer shard at each of three sites, started by hand as in docs/scale-out.md."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

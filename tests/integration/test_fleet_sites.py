@@ -1,7 +1,5 @@
 """Real fleets whose learners train through relays."""
 
-from __future__ import annotations
-
 import json
 import sys
 from contextlib import ExitStack, closing, suppress

@@ -1,7 +1,5 @@
 """A slower island behind a relay serves several rounds of a sharded synchronizer with each step."""
 
-from __future__ import annotations
-
 import json
 import statistics
 import sys

@@ -3,8 +3,6 @@
 The tests share one fleet and run in order.
 """
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Iterator
 from dataclasses import dataclass

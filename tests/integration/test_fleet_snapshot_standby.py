@@ -1,7 +1,5 @@
 """A snapshot of a fleet with a standby: taken under a leader, gone back to by both stores."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

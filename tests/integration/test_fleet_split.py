@@ -1,7 +1,5 @@
 """A leader that is cut off from Redis and standby, but not from half of the learners."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """A fleet that is started by hand, with TLS, lives through the events of a long run."""
 
-from __future__ import annotations
-
 import secrets
 import shlex
 import signal

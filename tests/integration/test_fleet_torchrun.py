@@ -1,7 +1,5 @@
 """A fleet of torchrun jobs: faults reach every rank, and no rank is left behind."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

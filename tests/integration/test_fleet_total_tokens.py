@@ -1,7 +1,5 @@
 """Real fleets train their total_tokens, with a schedule that ends there."""
 
-from __future__ import annotations
-
 import sys
 from contextlib import closing
 

@@ -1,7 +1,5 @@
 """Four learners at equal speeds on a folder of the user's own files, from start to report."""
 
-from __future__ import annotations
-
 import json
 import math
 import pydoc_data.topics

@@ -4,8 +4,6 @@ One learner and one of the two synchronizers; the other synchronizer follows it,
 takes over from it. This is the one real fleet of `make test`, so it has no `integration` marker.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """The commands of the guide, of a start by hand and of the runbook run as written, on CPUs."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

@@ -1,7 +1,5 @@
 """Machines join a hub with one command each. Each has its own network namespace and folder."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

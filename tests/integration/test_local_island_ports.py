@@ -1,7 +1,5 @@
 """An island under ``diloco run`` cannot be reached from another machine."""
 
-from __future__ import annotations
-
 import contextlib
 import sys
 

@@ -3,8 +3,6 @@
 test_guide.py has those that need the guide's fleet, and test_readme_loop.py the plain loops.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A permanent error in a user's script or island fails the run at once, with that error."""
 
-from __future__ import annotations
-
 import json
 import shlex
 import subprocess

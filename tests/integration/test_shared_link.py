@@ -1,7 +1,5 @@
 """Two of three learners share a limited link: neither a restart nor congestion sets the pace."""
 
-from __future__ import annotations
-
 import contextlib
 import sys
 import time

@@ -1,7 +1,5 @@
 """Runs generated pre-training fleets: ``make proof-pretraining``. It fails unless all are right."""
 
-from __future__ import annotations
-
 import sys
 
 import click

@@ -5,8 +5,6 @@ run's model. The family "chains" restarts one site's script, and compares it wit
 without the library.
 """
 
-from __future__ import annotations
-
 import sys
 
 import click

@@ -1,7 +1,5 @@
 """An `Evaluator` follows a real synchronizer, and the run remembers what it records."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -3,8 +3,6 @@
 `make proof-pretraining` runs many more seeds.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -3,8 +3,6 @@
 `make proof-scripts` runs many more seeds.
 """
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 

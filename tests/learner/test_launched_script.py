@@ -1,7 +1,5 @@
 """A launcher configures any script through variables, reads its journal and terminates it."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """Public names are imported lazily, and the command line's help does not need torch."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """A learner without a synchronizer, and loaders of every kind."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

@@ -1,7 +1,5 @@
 """Frozen weights, NaN steps and peer recovery, against the real synchronizer."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import re

@@ -4,8 +4,6 @@ These runs have fixed shards, which keep the loader's exact order. The generated
 scripts try the same kinds of loop with leases.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

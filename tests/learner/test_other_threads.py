@@ -3,8 +3,6 @@
 PyTorch changes them without the GIL, so a mere read from another thread can corrupt the heap.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import threading

@@ -1,7 +1,5 @@
 """Common uses of models and optimizers either work or are refused with a remedy."""
 
-from __future__ import annotations
-
 import contextlib
 import subprocess
 import sys
@@ -183,8 +181,7 @@ def test_lazy_parameters_and_ties_by_memory_are_refused():
 
 
 def replicated(model):
-    options = {"init_sync": False} if torch.__version__ >= "2.7" else {}
-    return nn.parallel.DistributedDataParallel(model, **options)
+    return nn.parallel.DistributedDataParallel(model, init_sync=False)
 
 
 def test_a_model_over_several_ranks_is_sent_to_the_islands():

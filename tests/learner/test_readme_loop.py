@@ -1,7 +1,5 @@
 """The training loops in the documentation run as written."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

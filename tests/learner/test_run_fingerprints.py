@@ -1,7 +1,5 @@
 """A learner joins only if the fingerprints that it states are those of the run."""
 
-from __future__ import annotations
-
 import pytest
 
 from decoupled_diloco.storage.run_identity import Parent

@@ -1,7 +1,5 @@
 """Models with very few tensors, under the default recipe and a real synchronizer."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 

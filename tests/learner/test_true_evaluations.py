@@ -1,7 +1,5 @@
 """An evaluation is of the model that it names."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import threading

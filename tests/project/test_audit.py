@@ -1,7 +1,5 @@
 """`make audit`: a reason for every pinned package, and what is in the images."""
 
-from __future__ import annotations
-
 import importlib.metadata
 import importlib.util
 import json
@@ -97,9 +95,9 @@ def test_images_hold_what_they_run_on_and_nothing_that_only_tests_need(written: 
         of_learners = {"torch", "sympy", "matplotlib", "pillow"}
         assert of_learners & names == (of_learners if name == "learner" else set())
         assert not {"pytest", "ruff", "mypy", "docker", "hypothesis"} & names
-        assert "pkg:docker/python@3.11-slim-bookworm" in found
+        assert "pkg:docker/python@3.14-slim-bookworm" in found
     assert purls(bill(written, "link")) == {
-        "pkg:docker/python@3.11-slim-bookworm", "pkg:deb/debian/iproute2",
+        "pkg:docker/python@3.14-slim-bookworm", "pkg:deb/debian/iproute2",
     }  # fmt: skip
 
 

@@ -1,7 +1,5 @@
 """A setting's checks, first release and chart value follow from its one declaration."""
 
-from __future__ import annotations
-
 import dataclasses
 import math
 

@@ -3,8 +3,6 @@
 No test here depends on the wording, the headings or the order of a page.
 """
 
-from __future__ import annotations
-
 import ast
 import re
 import tomllib

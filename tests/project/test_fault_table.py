@@ -1,7 +1,5 @@
 """The manual's table of lasting faults says what the recorded enumeration found."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """A program that the tests fork behaves like one in a new interpreter."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

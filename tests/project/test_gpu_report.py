@@ -1,7 +1,5 @@
 """The report of `make test-gpu` tells every outcome, and nothing private."""
 
-from __future__ import annotations
-
 import os
 import re
 import socket

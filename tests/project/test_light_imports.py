@@ -1,7 +1,5 @@
 """The pure modules and the synchronizer's image need no heavy library. See also `make lint`."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

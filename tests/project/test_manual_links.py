@@ -1,7 +1,5 @@
 """Alerts, messages and charts lead to the right section of the manual, also those of releases."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

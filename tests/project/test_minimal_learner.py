@@ -1,7 +1,5 @@
 """examples/minimal_learner.py, which follows docs/protocol.md, trains beside a real learner."""
 
-from __future__ import annotations
-
 import ast
 import asyncio
 import contextlib

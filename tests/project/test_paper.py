@@ -1,7 +1,5 @@
 """Real fleets end with the weights of examples/reference.py, the paper in plain PyTorch."""
 
-from __future__ import annotations
-
 import ast
 import json
 import re

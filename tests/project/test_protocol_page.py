@@ -1,7 +1,5 @@
 """docs/protocol.md names all that the schemas offer, and the bytes are as both describe them."""
 
-from __future__ import annotations
-
 import hashlib
 import importlib
 import re

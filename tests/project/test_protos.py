@@ -1,7 +1,5 @@
 """The generated modules match their protos, and buf reports no problems."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

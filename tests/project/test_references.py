@@ -1,7 +1,5 @@
 """The generated references are current and complete."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 from dataclasses import make_dataclass

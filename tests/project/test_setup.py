@@ -1,7 +1,5 @@
 """The environment that make sets up: which torch, and clear words where it cannot be."""
 
-from __future__ import annotations
-
 import importlib.metadata
 import importlib.util
 import re
@@ -35,7 +33,7 @@ def setup():
 
 @pytest.mark.parametrize(
     "version",
-    ["2.5.1", "2.6.0", "2.6", "2.6.0+cu126", "2.10.0", "2.13.0+cpu", "2.99", "3.0.0"],
+    ["2.9.1", "2.10.0", "2.10", "2.10.0+cu126", "2.11.0", "2.13.0+cpu", "2.99", "3.0.0"],
 )
 def test_the_range_of_torch_is_read_as_pip_reads_it(setup, version):
     wanted = setup.torch_range()
@@ -43,7 +41,7 @@ def test_the_range_of_torch_is_read_as_pip_reads_it(setup, version):
 
 
 def test_a_missing_or_unsupported_torch_is_left_alone_with_a_clear_error(setup, monkeypatch):
-    answers = {"missing": (1, ""), "old": (0, '"1.13.1+cu117"'), "good": (0, '"2.9.0+cu130"')}
+    answers = {"missing": (1, ""), "old": (0, '"1.13.1+cu117"'), "good": (0, '"2.11.0+cu130"')}
 
     def answer(name):
         code, output = answers[name]
@@ -51,7 +49,7 @@ def test_a_missing_or_unsupported_torch_is_left_alone_with_a_clear_error(setup, 
         monkeypatch.setattr(setup.subprocess, "run", lambda *args, **kwargs: result)
         return setup.find_existing_torch()
 
-    assert answer("good") == "2.9.0+cu130"
+    assert answer("good") == "2.11.0+cu130"
     with pytest.raises(SystemExit, match="has no working torch"):
         answer("missing")
     with pytest.raises(SystemExit, match=r"is 1\.13\.1\+cu117 and this needs >=2\.6,<3"):
@@ -66,7 +64,7 @@ def test_an_existing_torch_is_never_installed_over(setup, monkeypatch):
         calls.append((arguments, names[0].read_text()))
 
     monkeypatch.setattr(setup, "pip", record)
-    setup.install_around(Path("python"), "2.9.0")
+    setup.install_around(Path("python"), "2.11.0")
     ((arguments, text),) = calls
     assert "--no-deps" in arguments
     assert "numpy==" in text
@@ -157,7 +155,7 @@ def test_setup_refuses_a_python_that_cannot_serve():
         text=True,
     )
     assert done.returncode == 64
-    assert mentions(done.stderr, "/nonexistent/python", "3.11")
+    assert mentions(done.stderr, "/nonexistent/python", "3.14")
     done = subprocess.run(
         [ROOT / "scripts" / "setup.sh", "--print-python"],
         check=False,
@@ -193,14 +191,15 @@ def test_scripts_test_in_the_environment_when_its_base_python_is_named(tmp_path,
     assert done.stdout.strip() == str(tmp_path.resolve() / ".venv/bin/python")
 
 
-def test_the_lock_is_complete_for_the_python_of_debian_12():
-    """TORCH=existing follows no dependencies, and redis needs one more below Python 3.11.3."""
-    python = {"python_full_version": "3.11.2", "python_version": "3.11", "extra": ""}
+@pytest.mark.parametrize("version", ["3.14", "3.15"])
+def test_the_lock_is_complete_for_each_python(version):
+    """TORCH=existing follows no dependencies."""
+    python = {"python_full_version": f"{version}.0", "python_version": version, "extra": ""}
 
     def select(texts):
         wanted = (x for x in map(Requirement, texts) if not x.marker or x.marker.evaluate(python))
         return {canonicalize_name(x.name) for x in wanted}
 
     locked = select(x for x in write_lock.LOCK.read_text().splitlines() if not x.startswith("#"))
-    for name in locked - {"torch", *write_lock.CONDITIONAL}:
+    for name in locked - {"torch"}:
         assert select(importlib.metadata.requires(name) or ()) <= locked, name

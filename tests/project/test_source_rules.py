@@ -1,7 +1,5 @@
 """Rules for all sources: short functions, no pickle, complete reasons, and the tests' layout."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterator
@@ -12,7 +10,6 @@ import pytest
 
 from decoupled_diloco import errors
 from decoupled_diloco.errors import CATALOGUE, Reason
-from tests.support.parsing import parsed
 
 ROOT = Path(__file__).resolve().parents[2]
 PACKAGES = ("decoupled_diloco", "synchronizer_server", "learner_client", "diloco_fleet")
@@ -49,7 +46,7 @@ def statements(node: ast.AST) -> Iterator[ast.AST]:
 
 def too_long(text: str) -> Iterator[str]:
     """Describes each function of one source that is too long. Constructors only wire."""
-    for node in statements(parsed(text)):
+    for node in statements(ast.parse(text)):
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
             num_lines = node.end_lineno - node.lineno + 1
             if num_lines > MAX_FUNCTION_LINES and node.name != "__init__":
@@ -60,7 +57,7 @@ def unsafe(text: str) -> Iterator[str]:
     """Finds constructs in a source file that could execute data as code."""
     if not UNSAFE_WORDS.search(text):
         return
-    for node in ast.walk(parsed(text)):
+    for node in ast.walk(ast.parse(text)):
         if isinstance(node, ast.Import):
             names = {alias.name.partition(".")[0] for alias in node.names}
             yield from sorted(names & UNSAFE_MODULES)
@@ -83,7 +80,7 @@ def process_pools(text: str) -> list[str]:
     if not any(word in text for word in (*POOLS, "multiprocessing")):
         return []
     names = set()
-    for node in ast.walk(parsed(text)):
+    for node in ast.walk(ast.parse(text)):
         if isinstance(node, ast.alias):
             names.update(node.name.split("."))
         elif isinstance(node, ast.ImportFrom):
@@ -96,7 +93,7 @@ def process_pools(text: str) -> list[str]:
 
 def foreign_writes(text: str) -> Iterator[str]:
     """Finds assignments to the fields of the learner's `Exchange` or of the leader's core."""
-    for node in ast.walk(parsed(text)):
+    for node in ast.walk(ast.parse(text)):
         is_write = isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store)
         if is_write and OWNED_STATE.search(target := ast.unparse(node)):
             yield target
@@ -106,7 +103,7 @@ def imported_tests(text: str) -> Iterator[str]:
     """Finds the imports of test modules, and of names from them."""
     if not re.search(r"(?<!def )\btest_", text):
         return
-    for node in statements(parsed(text)):
+    for node in statements(ast.parse(text)):
         if isinstance(node, ast.Import | ast.ImportFrom):
             names = [getattr(node, "module", None) or "", *(alias.name for alias in node.names)]
             if any(part.startswith("test_") for name in names for part in name.split(".")):

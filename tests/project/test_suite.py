@@ -1,7 +1,5 @@
 """The suite's own plugins report the time per file, and leave no test out of all tiers."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """pyproject.toml is the only source of the project's version."""
 
-from __future__ import annotations
-
 import tomllib
 
 import yaml

@@ -1,7 +1,5 @@
 """The wheel is pure and complete: packages, type information and protos."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

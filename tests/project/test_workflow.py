@@ -1,7 +1,5 @@
 """`.ci/run` runs the stages that it is given, and the GitHub workflows give it all of them."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Fault points: nothing without the variable; with it, once, counted, and by the right process."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """``diloco-health``: exit codes, messages and light imports."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

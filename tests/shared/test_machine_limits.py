@@ -1,7 +1,5 @@
 """Cores, memory and disk space as a process in a cgroup finds them."""
 
-from __future__ import annotations
-
 import shutil
 from types import SimpleNamespace
 

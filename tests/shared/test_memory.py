@@ -1,7 +1,5 @@
 """Large arrays reuse the memory of dead ones, and never that of a live one."""
 
-from __future__ import annotations
-
 import mmap
 import weakref
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Folders with weights are closed to other accounts, but not to the group of a shared folder."""
 
-from __future__ import annotations
-
 import os
 import stat
 import struct

@@ -1,7 +1,5 @@
 """Protocol version negotiation, and which side must upgrade first."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -4,8 +4,6 @@ Run as a script: ``python tests/simulation/core_mutants.py [name ...]``. One pro
 is heavy and forks once per mutant.
 """
 
-from __future__ import annotations
-
 import gc
 import io
 import os

@@ -8,8 +8,6 @@ participation and measured H; writes determinism.json and determinism.md beside 
     make proof-determinism
 """
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import logging

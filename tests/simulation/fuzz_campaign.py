@@ -18,8 +18,6 @@ Run `make proof-fuzz` for 1,000,000 messages, or add ARGS="--messages 2000 --see
 it fuzzes shards and the leader's relays to them instead, in one process.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import multiprocessing

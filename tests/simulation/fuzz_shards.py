@@ -4,8 +4,6 @@ Each batch disturbs one round of a sharded run, and then sends mutated sessions 
 no other synchronizer. All of it runs in this process, in plaintext.
 """
 
-from __future__ import annotations
-
 import random
 import tempfile
 import traceback

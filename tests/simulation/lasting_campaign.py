@@ -9,8 +9,6 @@ summary by kind of fault. Exits with code 1 if any case fails.
     make proof-lasting ARGS="--only shard"    # the cases whose names match a pattern
 """
 
-from __future__ import annotations
-
 import multiprocessing
 import re
 import time

@@ -5,8 +5,6 @@ complete snapshot must hold every participant at its cut. A resumed learner keep
 its model, so the oracle also notices if a restore merges one of its steps twice.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter

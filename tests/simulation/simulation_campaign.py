@@ -14,8 +14,6 @@ add to that name. A second call with the same code, Python and torch runs only t
     make proof-simulation ARGS="--relays --seeds 2000"   # with relays and theirs
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import multiprocessing
@@ -157,7 +155,7 @@ class Campaign(NamedTuple):
             outcome = f"{type(error).__name__}: {error}\n{notes}"
         return outcome, time.process_time() - began
 
-    def run(self, seeds: Sequence[int], num_processes: int) -> Generator[Result, None, None]:
+    def run(self, seeds: Sequence[int], num_processes: int) -> Generator[Result]:
         """Yields the results of seeds in their order."""
         if num_processes == 1:
             yield from map(self.run_one, seeds)

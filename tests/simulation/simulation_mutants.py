@@ -5,8 +5,6 @@ what is heavy and forks once per mutant; the child imports the mutated source an
 invariant breaks.
 """
 
-from __future__ import annotations
-
 import gc
 import importlib.abc
 import importlib.machinery

@@ -3,8 +3,6 @@
 Each must converge with the shipped code, and catches a mutant in simulation_mutants.py.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

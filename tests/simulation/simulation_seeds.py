@@ -1,7 +1,5 @@
 """Runs one block of the simulation's seeds; two test files share the blocks between two workers."""
 
-from __future__ import annotations
-
 from decoupled_diloco.recipes import CLASSIC, FAST
 from tests.simulation.harness.run import SimulationOutcome, run_seed
 

@@ -1,7 +1,5 @@
 """The core's tests catch every known fault that is injected into a copy of the core."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

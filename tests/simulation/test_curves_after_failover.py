@@ -1,7 +1,5 @@
 """A standby that takes over knows the loss of every published round, and the run's chronicle."""
 
-from __future__ import annotations
-
 import pytest
 
 from decoupled_diloco.storage.chronicle import Chronicle

@@ -1,7 +1,5 @@
 """A short fuzz campaign over every RPC, and checks that it finds planted faults."""
 
-from __future__ import annotations
-
 import dataclasses
 import random
 import re

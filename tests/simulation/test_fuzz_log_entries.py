@@ -1,7 +1,5 @@
 """A standby that receives a mutated log entry refuses it, or computes the leader's state."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """A stalled leader hands over to a standby that can work, and to no other."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

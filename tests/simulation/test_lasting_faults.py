@@ -1,7 +1,5 @@
 """Under faults that never heal, a fleet merges if it safely can, and otherwise says why not."""
 
-from __future__ import annotations
-
 import pytest
 from click.testing import CliRunner
 

@@ -1,7 +1,5 @@
 """The volume in memory keeps what is synced, and may lose anything else at a power cut."""
 
-from __future__ import annotations
-
 import os
 import random
 from collections.abc import Callable

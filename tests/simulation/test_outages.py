@@ -1,7 +1,5 @@
 """Chip failures and repairs: their distribution, the lost work, and a step-by-step cross-check."""
 
-from __future__ import annotations
-
 import math
 import random
 from itertools import pairwise

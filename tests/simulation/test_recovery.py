@@ -1,7 +1,5 @@
 """Learners that come back with a peer's inner state: real cores and learners, virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import logging

@@ -1,7 +1,5 @@
 """Recovery over gRPC between learners with threads: the donor's training never waits."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Mapping

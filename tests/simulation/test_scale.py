@@ -1,7 +1,5 @@
 """Fleets of many chips in virtual time: both modes agree, and each fault costs what it should."""
 
-from __future__ import annotations
-
 import math
 import random
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Simulator and planner under odd settings."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Schedules as JSON lines, and virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

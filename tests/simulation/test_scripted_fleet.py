@@ -1,7 +1,5 @@
 """A whole scripted fleet: what a schedule decides, it decides bit for bit."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

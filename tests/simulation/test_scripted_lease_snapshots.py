@@ -1,7 +1,5 @@
 """Snapshots of a scripted fleet on leased data: nothing is repeated and nothing is lost."""
 
-from __future__ import annotations
-
 import itertools
 from collections import Counter
 from dataclasses import replace

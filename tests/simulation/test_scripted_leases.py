@@ -5,8 +5,6 @@ What is merged is worked out from the round records alone: a sample that was han
 lease, given back, or merged.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Snapshots of a whole scripted fleet: a resumed run continues bit for bit."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterator, Mapping
 from pathlib import Path

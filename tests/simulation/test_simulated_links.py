@@ -1,7 +1,5 @@
 """Simulated links have a bandwidth in each direction, and keepalives end calls on silent ones."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 

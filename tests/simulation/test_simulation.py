@@ -1,7 +1,5 @@
 """Simulated fleets break no invariant under drawn faults, and a seed repeats its run exactly."""
 
-from __future__ import annotations
-
 import functools
 import itertools
 import os

@@ -1,7 +1,5 @@
 """The proof by simulated fleets: it goes on where it stopped, and only with the same code."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container
 from pathlib import Path
 from typing import Any

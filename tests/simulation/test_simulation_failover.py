@@ -1,7 +1,5 @@
 """Directed failovers in the simulation, mostly of a process that wins a term it cannot begin."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.simulation.harness.faults import WRITES, around

@@ -4,8 +4,6 @@ Every seed checks that one leader remains, all published copies are equal bit fo
 is merged twice, and only rounds that the hub merged after the fork are lost.
 """
 
-from __future__ import annotations
-
 import functools
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """The other half of the simulation's seeds, in a file of its own for a second test worker."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.simulation.simulation_seeds import NUM_BLOCKS, check_block

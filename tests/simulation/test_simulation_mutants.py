@@ -1,7 +1,5 @@
 """The simulation catches every known bug that is put back into the shipped code."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Simulated processes behave like real ones under SIGKILL and SIGSTOP, at every fault point."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Snapshots, restores and recoveries from peers break no invariant under drawn faults."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

@@ -1,7 +1,5 @@
 """Simulated fleets with relays survive every fault of a relay, at every point of a sum."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.simulation.harness.relay_faults import SUM_POINTS, RelayFault

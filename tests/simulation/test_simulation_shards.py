@@ -1,7 +1,5 @@
 """Simulated fleets with shards survive every fault of a shard, at every point of a commit."""
 
-from __future__ import annotations
-
 import pytest
 
 from decoupled_diloco.recipes import FAST, RECIPES

@@ -1,7 +1,5 @@
 """Far, slow and hung standbys and shards, with the default recipe and timeouts in virtual time."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import random

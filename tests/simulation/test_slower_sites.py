@@ -1,7 +1,5 @@
 """The work of a slower site reaches every fragment, with the real cores in virtual time."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 

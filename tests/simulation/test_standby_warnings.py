@@ -1,7 +1,5 @@
 """The leader's status says why its standby would not save the run."""
 
-from __future__ import annotations
-
 from synchronizer_server.leader.status import status_message
 from synchronizer_server.replication import follower
 from tests.simulation.simulation_scenarios import FOREVER_S, directed_fleet

@@ -1,7 +1,5 @@
 """Stands in for a second account of the machine, which only root could really use."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from unittest import mock

@@ -1,7 +1,5 @@
 """Every command of `diloco`, with its flags."""
 
-from __future__ import annotations
-
 CLUSTER = "--context --namespace "
 SECURITY = "--tls-cert --tls-key --tls-ca --token-file --insecure"
 MODEL = """--json --config --chips --params --duration --seed --mtbi --slice-chips --elastic

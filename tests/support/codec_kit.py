@@ -1,7 +1,5 @@
 """Inputs and round trips for the tests of the codecs."""
 
-from __future__ import annotations
-
 import torch
 
 from decoupled_diloco.codecs import get_codec

@@ -1,7 +1,5 @@
 """The pytest plugin whose fixtures run functions on the stand-in device or on real GPUs."""
 
-from __future__ import annotations
-
 import os
 from contextlib import ExitStack
 

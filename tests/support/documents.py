@@ -1,7 +1,5 @@
 """Extracts the code blocks of the manual, and runs its shell commands as a reader would."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

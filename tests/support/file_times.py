@@ -4,8 +4,6 @@ A file that takes much longer than its CPU time is waiting, often for a real tim
 includes all threads, and the child processes that have ended and been waited for.
 """
 
-from __future__ import annotations
-
 import resource
 from collections import defaultdict
 from collections.abc import Generator

@@ -5,8 +5,6 @@ bits on every processor. Only the payload of a NaN is unspecified. A range start
 1024, and stops at one or at the end of the vector.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import numpy as np

@@ -1,7 +1,5 @@
 """A pytest plugin with one fixture, which the sanitizers' runs load without ``conftest.py``."""
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Iterator
 

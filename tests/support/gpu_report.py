@@ -4,8 +4,6 @@ It copies no text of a log, an error or the environment, which may name hosts, u
 A failure is described only in known words and by lines of this repository.
 """
 
-from __future__ import annotations
-
 import builtins
 import math
 import platform
@@ -152,7 +150,7 @@ def _driver() -> str:
     query = ["nvidia-smi", "--query-gpu=driver_version,compute_mode", "--format=csv,noheader"]
     try:
         answer = subprocess.run(query, capture_output=True, text=True, timeout=30, check=True)
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return "unknown"
     found = re.match(r"([\d.]+), (\w+)", answer.stdout)
     return f"{found[1]} in compute mode {found[2]}" if found else "unknown"

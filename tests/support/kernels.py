@@ -1,7 +1,5 @@
 """Inputs for tests of the kernels. Nothing here imports torch."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from decoupled_diloco.codecs.base import BLOCK_SIZES

@@ -1,7 +1,5 @@
 """Models for the tests of the layout: drawn by hypothesis, or small and as learners have them."""
 
-from __future__ import annotations
-
 from hypothesis import assume
 from hypothesis import strategies as st
 

@@ -3,8 +3,6 @@
 Every inner step of the fleet moves one element of each fragment, which no other step moves.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

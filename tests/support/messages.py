@@ -1,7 +1,5 @@
 """Checks errors, log lines and output by their reason codes and values, so wording may change."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager

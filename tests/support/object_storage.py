@@ -1,7 +1,5 @@
 """A fleet that keeps its snapshots under a URL."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator

@@ -3,8 +3,6 @@
 On a user's machine the test is skipped. In CI it fails, unless ``CI_LACKS`` names what is missing.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 from typing import NoReturn

@@ -1,7 +1,5 @@
 """The pytest plugin that decides how many examples a property test gets, and which."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers

@@ -1,7 +1,5 @@
 """The RPCs of all proto modules that are there, so that no list of them can miss one."""
 
-from __future__ import annotations
-
 import pkgutil
 from importlib import import_module
 from typing import Final

@@ -1,7 +1,5 @@
 """Builds the settings of the tests' runs: those that a user gets, or those of the paper."""
 
-from __future__ import annotations
-
 from decoupled_diloco.settings import RunSettings
 
 _PAPER = {

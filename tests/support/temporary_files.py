@@ -5,8 +5,6 @@ errors into the file operations themselves, so they do not depend on the device.
 and the tests of deployments stay on disk, as does any run with ``--basetemp``.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import tempfile

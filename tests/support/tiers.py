@@ -1,7 +1,5 @@
 """The pytest plugin that divides the tests among the tiers, and selects one with ``--tier``."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter, defaultdict
 from collections.abc import Generator

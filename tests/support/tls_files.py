@@ -1,7 +1,5 @@
 """Certificates of a test's own authority as files, and what may be wrong with them."""
 
-from __future__ import annotations
-
 import datetime
 import ssl
 from pathlib import Path

@@ -1,7 +1,5 @@
 """``diloco-synchronizer --help`` answers quickly and shows the important flags first."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

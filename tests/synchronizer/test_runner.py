@@ -1,7 +1,5 @@
 """A `ThreadRunner` runs its jobs in order, and keeps nothing of them."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import weakref

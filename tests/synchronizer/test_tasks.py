@@ -1,7 +1,5 @@
 """Waits that are interrupted or shielded without a task of their own."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -8,8 +8,6 @@ DeepSpeed's own functions read the results.
 
 # ruff: noqa: T201 - the test reads the output
 
-from __future__ import annotations
-
 import sys
 from unittest import mock
 

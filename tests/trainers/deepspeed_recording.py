@@ -6,8 +6,6 @@
 Each rank appends its optimizer state at the join and at the end to ``record/ID.RANK.jsonl``.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

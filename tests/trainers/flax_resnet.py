@@ -1,8 +1,6 @@
 """Trains a small ResNet with BatchNorm on scikit-learn's digits, and prints its own accuracy."""
 
 # ruff: noqa: T201
-from __future__ import annotations
-
 import jax
 import numpy as np
 import optax

@@ -3,8 +3,6 @@
 Ray asks the metadata addresses of several clouds when it starts, and its ports run anybody's code.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

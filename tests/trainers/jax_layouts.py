@@ -1,7 +1,5 @@
 """Builds the layout of a pytree of JAX parameters."""
 
-from __future__ import annotations
-
 from decoupled_diloco.layout import Strategy, build_layout
 from learner_client.integrations.jax.axes import describe_leaves
 from learner_client.integrations.jax.trees import Tree

@@ -5,8 +5,6 @@ weights, optimizer and schedule.
 """
 
 # ruff: noqa: T201
-from __future__ import annotations
-
 import os
 import sys
 import time

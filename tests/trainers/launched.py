@@ -1,7 +1,5 @@
 """`diloco` as installed beside this Python, started in a folder as a user starts it."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import subprocess

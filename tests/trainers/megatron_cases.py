@@ -1,7 +1,5 @@
 """What the ranks of test_megatron.py run. As a script, it runs the example and records it."""
 
-from __future__ import annotations
-
 import json
 import os
 import sys

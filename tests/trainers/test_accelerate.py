@@ -1,7 +1,5 @@
 """The plain Accelerate loop keeps its data, optimizer and schedule through a kill."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

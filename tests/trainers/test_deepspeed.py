@@ -1,7 +1,5 @@
 """DeepSpeed from PyPI trains as islands, in a loop of its own and in an unchanged trainer."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import signal

@@ -1,7 +1,5 @@
 """A JAX learner in one process: its view of a pytree, its steps, its state and its errors."""
 
-from __future__ import annotations
-
 import contextlib
 from types import SimpleNamespace
 from unittest import mock

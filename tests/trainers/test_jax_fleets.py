@@ -1,7 +1,5 @@
 """The Flax example in real fleets, from a wheel: beside PyTorch, and through kills."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 from pathlib import Path

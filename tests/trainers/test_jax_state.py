@@ -1,7 +1,5 @@
 """The four kinds of a JAX learner's state: who gets each, and what NaN and updates do to it."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from functools import partial

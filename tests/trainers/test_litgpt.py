@@ -1,7 +1,5 @@
 """With the manual's patch, litgpt pre-trains a tiny model on leased blocks, through a kill."""
 
-from __future__ import annotations
-
 import importlib.util
 import json
 import shutil

@@ -1,7 +1,5 @@
 """Megatron-Core from PyPI trains as islands. Only the ranks import it, because they patch torch."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import shutil

@@ -1,7 +1,5 @@
 """The loop of the nanoGPT tutorial draws new batches and keeps its schedule through a kill."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.trainers.launched import EXAMPLES, Launched

@@ -1,7 +1,5 @@
 """Sites as Ray Train jobs. Ray starts only through the fixture, which cuts it off the network."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

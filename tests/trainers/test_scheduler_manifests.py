@@ -1,7 +1,5 @@
 """The manifests for KubeRay and Kubeflow Trainer fit their schemas, and leave time to save."""
 
-from __future__ import annotations
-
 import importlib.metadata
 from typing import Literal
 

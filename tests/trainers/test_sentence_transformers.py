@@ -1,7 +1,5 @@
 """An unchanged sentence-transformers script trains a tiny BERT through a kill."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from statistics import mean
 

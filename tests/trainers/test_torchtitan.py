@@ -1,7 +1,5 @@
 """torchtitan from PyPI, with its own configs, trains as islands."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import random

@@ -1,7 +1,5 @@
 """An unchanged TRL script fine-tunes distilgpt2 with LoRA, through the launcher's option."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

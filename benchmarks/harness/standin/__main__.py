@@ -1,7 +1,5 @@
 """Runs any command on the stand-in: python -m benchmarks.harness.standin COMMAND..."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The contents of `torch.cuda`, or of another device's module, on top of `torch.accelerator`."""
 
-from __future__ import annotations
-
 import collections
 import contextlib
 import threading
@@ -46,8 +44,7 @@ def _index(device: AnyDevice = None) -> int:
     return accelerator.current_device_index() if index is None or index < 0 else index
 
 
-# `make test-gpu` imports this module with a user's torch too, and 2.6 lacks the class.
-class _DeviceContext(getattr(accelerator, "device_index", object)):
+class _DeviceContext(accelerator.device_index):
     def __init__(self, device: AnyDevice) -> None:
         super().__init__(_index(device))
 

@@ -1,7 +1,5 @@
 """Lets gloo stand for NCCL. It serves the device alone, so such a group refuses CPU tensors."""
 
-from __future__ import annotations
-
 import inspect
 
 import torch.cuda.nccl

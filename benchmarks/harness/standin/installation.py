@@ -1,7 +1,5 @@
 """Installs the stand-in in this process, or in all processes of a command."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 from pathlib import Path

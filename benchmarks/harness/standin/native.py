@@ -1,7 +1,5 @@
 """Builds and loads the C++ half of the stand-in."""
 
-from __future__ import annotations
-
 import ctypes
 import fcntl
 import functools
@@ -30,13 +28,12 @@ def build() -> Path:
     """Returns the compiled library, which is kept in the user's cache.
 
     Raises:
-        UnavailableError: g++ is missing, or torch is not the build whose internals this uses.
+        UnavailableError: g++ is missing, or torch is not the release whose internals this uses.
     """
-    is_cpu_build = sys.platform == "linux" and torch.accelerator.current_accelerator() is None
-    if not is_cpu_build or not torch.__version__.startswith(f"{_TORCH_RELEASE}."):
+    if sys.platform != "linux" or not torch.__version__.startswith(f"{_TORCH_RELEASE}."):
         raise UnavailableError(
-            f"the stand-in device needs Linux and a CPU build of torch {_TORCH_RELEASE}, "
-            f"not {torch.__version__}; pass TORCH=cpu to make"
+            f"the stand-in device needs Linux and torch {_TORCH_RELEASE}, "
+            f"not {torch.__version__}; use the pinned one"
         )
     sources = b"".join(x.read_bytes() for x in sorted(_SOURCES.glob("*.[ch]*")))
     key = hashlib.sha256(sources + torch.__version__.encode()).hexdigest()[:16]

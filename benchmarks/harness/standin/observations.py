@@ -1,7 +1,5 @@
 """The counters, waits and hazards that the stand-in has seen in this process."""
 
-from __future__ import annotations
-
 import ctypes
 import math
 import os

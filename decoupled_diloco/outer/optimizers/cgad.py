@@ -1,7 +1,5 @@
 """CGAD: Adam on an outer gradient that its age has scaled down (arXiv 2605.09126)."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from typing import ClassVar, Final

@@ -6,8 +6,6 @@ description in github.com/agentenv/yeto. It steps once per round instead of once
 paper's results do not carry over.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 from typing import Final

@@ -4,8 +4,6 @@ Each matrix is flattened in tiles. No tile crosses the end of a slab, so a shard
 another, and no bit depends on the number of shards. See docs/outer-optimizers.md.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence

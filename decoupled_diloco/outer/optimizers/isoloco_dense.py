@@ -1,7 +1,5 @@
 """The default outer optimizer: IsoLoCo for the dense layers, and Nesterov's step for tables."""
 
-from __future__ import annotations
-
 from typing import ClassVar
 
 from decoupled_diloco.outer.optimizers.isoloco_wide import MAX_SIDE, IsolocoWide

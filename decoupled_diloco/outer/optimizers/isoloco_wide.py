@@ -5,8 +5,6 @@ iteration, such as Halley's, flattens as well with two products and an inverse. 
 singular value x, in units of their root mean square, to ``x / (x^2 + SHIFT) + SLOPE * x``.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from typing import Final

@@ -1,7 +1,5 @@
 """A client for one Kubernetes namespace that returns plain JSON objects."""
 
-from __future__ import annotations
-
 import base64
 import json
 from collections.abc import Iterator, Mapping, Sequence

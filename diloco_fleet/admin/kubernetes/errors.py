@@ -1,7 +1,5 @@
 """Translates the errors of kubectl and of the Kubernetes API into DilocoError."""
 
-from __future__ import annotations
-
 import json
 import re
 from http import HTTPStatus
@@ -65,7 +63,7 @@ def refusal_of(what: str, status: int, body: bytes) -> DilocoError:
     """Returns the error for an answer of the API, or with status 0 for the lack of one."""
     try:
         text = without_log(json.loads(body)["message"])
-    except (TypeError, ValueError, KeyError):
+    except TypeError, ValueError, KeyError:
         text = without_log(body.decode(errors="replace"))
     if status == HTTPStatus.NOT_FOUND:
         return DilocoError(Reason.TARGET_NOT_FOUND, f"{what} is gone: {text}")

@@ -1,7 +1,5 @@
 """Keeps a local port forwarded to a pod, also when that pod is killed or replaced."""
 
-from __future__ import annotations
-
 import subprocess
 import threading
 from typing import Final

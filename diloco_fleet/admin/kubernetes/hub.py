@@ -1,7 +1,5 @@
 """Forwards a local port to each synchronizer of a fleet on Kubernetes, and finds its operator."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack, closing

@@ -1,7 +1,5 @@
 """Tells the datacenters' releases how to join the hub: its addresses, and a code for each."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from contextlib import suppress

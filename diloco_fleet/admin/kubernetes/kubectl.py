@@ -1,7 +1,5 @@
 """Reaches a cluster through kubectl, which knows the kubeconfig's credentials and proxies."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import socket

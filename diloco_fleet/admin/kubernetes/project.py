@@ -1,7 +1,5 @@
 """Reads clusters.yaml, which says where `diloco up` installs the chart, and with which values."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import ExitStack, closing
 from pathlib import Path
@@ -10,6 +8,7 @@ from typing import Any, Final
 import msgspec
 import yaml
 
+from decoupled_diloco import presence
 from decoupled_diloco.config.text_files import read_text
 from decoupled_diloco.errors import Reason, UsageError
 from diloco_fleet.admin.kubernetes.cluster import NAMESPACE, Object, open_cluster
@@ -104,7 +103,7 @@ def _read(path: Path) -> Object:
     try:
         content = yaml.safe_load(read_text(path)) or {}
     except (ValueError, yaml.YAMLError) as error:
-        advice = "" if path.exists() else "; `diloco init` writes a project"
+        advice = "" if presence.exists(path) else "; `diloco init` writes a project"
         raise UsageError(Reason.CONFIG_INVALID, f"{path} cannot be read: {error}{advice}") from None
     if not isinstance(content, dict):
         raise UsageError(

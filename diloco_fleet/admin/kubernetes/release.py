@@ -1,7 +1,5 @@
 """One release of the chart, and the calls of helm that read and change it."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

@@ -1,19 +1,15 @@
 """Waits for what Helm does not: a learner's first step, and the end of the learners' pods."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.text import printable
 from diloco_fleet.admin.kubernetes.cluster import FLEET, ROLE, Cluster, Object
-
-T = TypeVar("T")
 
 _POLL_S: Final = 2.0
 _FIRST_LEARNER: Final = f"{ROLE}=learner,decoupled-diloco/learner-index=0"
@@ -37,7 +33,7 @@ class Waiter:
     timeout_s: float
     echo: Callable[[str], None]
 
-    def until(self, look: Callable[[], T | None], what: str) -> T:
+    def until[T](self, look: Callable[[], T | None], what: str) -> T:
         """Returns the first true result. A cluster may be unreachable meanwhile.
 
         Raises:

@@ -1,7 +1,5 @@
 """Disturbs the links of containers: rates by tbf, delay and loss by netem or in user space."""
 
-from __future__ import annotations
-
 import os
 import re
 import select

@@ -13,8 +13,6 @@ Each isolated pod passes through these steps, one for each `refresh` of the flee
 A recreated pod has a new uid, and begins at the first step.
 """
 
-from __future__ import annotations
-
 import inspect
 import json
 import secrets

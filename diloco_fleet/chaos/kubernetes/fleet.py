@@ -8,8 +8,6 @@ A journal may vanish with its pod. The injector therefore calls `collect` before
 for all pods at the end. Each call reads only what is new, and `written` returns the whole.
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections import Counter, defaultdict

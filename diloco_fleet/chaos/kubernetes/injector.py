@@ -17,8 +17,6 @@ With ``shareProcessNamespace``, a crash is a SIGKILL from inside the pod, so tha
 applies. Otherwise the pod is deleted without a grace period.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial

@@ -7,8 +7,6 @@ the faults that it finds by their labels, renews the Lease every 10 s, and delet
 A holder gives up after 20 s without a renewal, which is before anyone may take over.
 """
 
-from __future__ import annotations
-
 import os
 import secrets
 import socket

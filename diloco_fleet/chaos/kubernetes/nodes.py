@@ -5,8 +5,6 @@ another pod is ready again, so the injector calls `retry_evictions` while the dr
 stops the retries and uncordons the nodes, and `kept` then names the pods that never left.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from typing import Final

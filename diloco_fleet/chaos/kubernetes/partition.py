@@ -5,8 +5,6 @@ While that lasts, `maintain` extends it to recreated pods, and `watch` records e
 leader hears from across it. After the undo, `leaks` names those learners, which fails the scenario.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final, Protocol

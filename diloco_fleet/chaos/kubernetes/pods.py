@@ -1,7 +1,5 @@
 """Faults for single pods: signalling their processes, and stopping or emptying Redis."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 from typing import Final
 

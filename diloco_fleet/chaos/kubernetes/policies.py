@@ -9,8 +9,6 @@ policy, so that a pod never loses the peers that should remain. A recreated pod 
 reachable until `maintain` sets it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from functools import partial
 from typing import Any, Final

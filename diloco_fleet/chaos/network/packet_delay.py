@@ -9,8 +9,6 @@ The rules match packets that a bridge forwards. A packet held at the sender woul
 socket's buffer and block further sends.
 """
 
-from __future__ import annotations
-
 import argparse
 import errno
 import math
@@ -26,6 +24,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from decoupled_diloco import presence
 from decoupled_diloco.errors import DilocoError
 from diloco_fleet.chaos.host import Host, missing_right
 from diloco_fleet.chaos.network.packet_queue import PacketQueue
@@ -145,7 +144,7 @@ def refusal(host: Host) -> str:
     if why:
         return why
     switch = _BRIDGES / "bridge-nf-call-iptables"
-    if not switch.exists():
+    if not presence.exists(switch):
         return "the kernel of the host has no br_netfilter, so bridged packets pass no rule"
     if switch.read_text(encoding="ascii").strip() == "0":
         return "bridged packets pass no rule; set net.bridge.bridge-nf-call-iptables=1"

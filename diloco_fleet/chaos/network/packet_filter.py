@@ -11,8 +11,6 @@ The constants are those of ``linux/netfilter/nf_tables.h``.
 ======================  ==================================================================
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -4,8 +4,6 @@ Encoding and decoding are pure, and `PacketQueue` is the netlink socket. Only pa
 requested, never their content.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import socket

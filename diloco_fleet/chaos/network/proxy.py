@@ -14,8 +14,6 @@ block. A proxy cannot drop single packets, so a black hole still acknowledges th
 into the proxy's and the kernel's buffers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket
@@ -26,15 +24,13 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from enum import StrEnum
 from functools import partial
-from typing import Final, Self, TypeVar
+from typing import Final, Self
 
 import psutil
 
 from decoupled_diloco.rpc.channel import Address, parse_address
 from decoupled_diloco.rpc.reachability import is_set_within
 from decoupled_diloco.security.accounts import is_own
-
-T = TypeVar("T")
 
 _HOST: Final = "127.0.0.1"
 _RESET: Final = struct.pack("ii", 1, 0)
@@ -252,7 +248,7 @@ class ProxiedLink:
         for direction in self.ways.values() if way is None else [self.ways[way]]:
             self._call(partial(direction.set, **changes))
 
-    def _call(self, function: Callable[[], T]) -> T:
+    def _call[T](self, function: Callable[[], T]) -> T:
         """Runs a function in the thread of the loop and waits for its result."""
 
         async def run() -> T:

@@ -3,8 +3,6 @@
 The mounts are in a private namespace, so they disappear when this process and its children exit.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import os
@@ -16,6 +14,7 @@ import time
 from pathlib import Path
 from typing import Final
 
+from decoupled_diloco import presence
 from decoupled_diloco.errors import DilocoError, Reason
 
 DISK_BYTES: Final = 256 << 20
@@ -91,13 +90,13 @@ class Disks:
         copy = folder.with_name(f"{folder.name}.copy")
         if folder not in self._copied:
             # An earlier copy may be incomplete.
-            if copy.exists():
+            if presence.exists(copy):
                 shutil.rmtree(copy)
             shutil.copytree(folder, copy)
             _run(folder, "umount", "--lazy", str(folder))
             self._copied.add(folder)
-        if copy.exists():
-            if folder.exists():
+        if presence.exists(copy):
+            if presence.exists(folder):
                 shutil.rmtree(folder)
             copy.replace(folder)
         self._copied.discard(folder)

@@ -1,7 +1,5 @@
 """Injects and heals faults in local processes: signals, links, disks and clocks."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

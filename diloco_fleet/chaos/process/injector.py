@@ -4,15 +4,13 @@ A fleet that it starts itself connects through proxies. A running fleet is found
 directory and has no proxies, so only its processes can be targets.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import ClassVar, Final, TypeVar
+from typing import ClassVar, Final
 
 from decoupled_diloco.errors import Reason, UsageError
 from diloco_fleet.chaos import pidfd
@@ -52,8 +50,6 @@ from diloco_fleet.run_files import (
 _OF_PAYLOAD_LINKS: Final = frozenset({FaultKind.PARTITION, FaultKind.LATENCY, FaultKind.BANDWIDTH})
 
 _SLACK_S: Final = 1.0
-
-T = TypeVar("T", Step, Round, Mark, Evaluation)
 
 
 class _Processes(Injector):
@@ -355,7 +351,7 @@ def with_true_times(metrics: RunMetrics, skews: Sequence[Skew]) -> RunMetrics:
     if not skews:
         return metrics
 
-    def right(process: str, record: T) -> T:
+    def right[T: (Step, Round, Mark, Evaluation)](process: str, record: T) -> T:
         for skew in skews:
             true = record.time - skew.offset_s
             if skew.process == process and skew.begin - _SLACK_S <= true <= skew.end + _SLACK_S:

@@ -6,8 +6,6 @@ thread. `OwnFleet.drain` shuts the fleet down in order, so that its metrics are 
 `OwnFleet.close` follows in any case, and kills whatever is left.
 """
 
-from __future__ import annotations
-
 import os
 import tempfile
 import threading

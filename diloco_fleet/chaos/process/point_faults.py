@@ -3,8 +3,6 @@
 The fault script is passed in their environment. Files arm it while they run.
 """
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Routes the connections of a ``diloco run`` fleet through proxies, and disturbs these links."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable
 from functools import partial

@@ -6,8 +6,6 @@ Training never waits for it after the first start. It runs in the synchronizers'
 of the previous release, so it imports from this project only the functions that issue certificates.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import http.client
@@ -118,7 +116,7 @@ class Api:
         kind: str = "application/json",
         timeout_s: float = _TIMEOUT_S,
     ) -> Iterator[http.client.HTTPResponse]:
-        # From Python 3.13 on, the default context refuses the authorities of older clusters.
+        # Python's default context refuses the authorities of older clusters.
         tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         tls.load_verify_locations(_ACCOUNT / "ca.crt")
         host, port = (os.environ[f"KUBERNETES_SERVICE_{x}"] for x in ("HOST", "PORT"))

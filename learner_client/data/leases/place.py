@@ -1,7 +1,5 @@
 """How far a script is in a run whose length is its own. The leader's `meetings` explains why."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 

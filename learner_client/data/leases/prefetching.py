@@ -8,8 +8,6 @@ iterator is therefore found on the stack of the call that draws the samples. tor
 Waiting samples must not be reported as trained, or the leader would never lease them again.
 """
 
-from __future__ import annotations
-
 import inspect
 import weakref
 from collections import Counter

@@ -12,8 +12,6 @@ leader all that has been trained.
   are trained, so that those steps can be discarded.
 """
 
-from __future__ import annotations
-
 import math
 import zlib
 from bisect import insort

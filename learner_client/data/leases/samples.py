@@ -1,7 +1,5 @@
 """Maps the leased positions of a source to its samples, through epochs, growth and bad records."""
 
-from __future__ import annotations
-
 import functools
 import math
 from collections import Counter

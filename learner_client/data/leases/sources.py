@@ -10,8 +10,6 @@ and an empty seed means no shuffle. A name that scripts give to nameless data la
 alias, so its leases and its order stay as they are.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 

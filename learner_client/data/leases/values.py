@@ -1,7 +1,5 @@
 """Value types for data leases, training progress within them, and their saved form."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple

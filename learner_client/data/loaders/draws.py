@@ -4,8 +4,6 @@ A loader often shuffles with a global generator, which the script also uses, as 
 replay therefore sets such a generator only while the loader draws, and then puts its state back.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import random

@@ -13,8 +13,6 @@ the random generators and the samplers' attributes, so that giving it up leaves 
 unchanged.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import operator
@@ -22,7 +20,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import replace
 from functools import partial
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import torch
 from torch.utils.data import BatchSampler, DataLoader, IterableDataset
@@ -35,10 +33,8 @@ from learner_client.data.loaders.inspection import SavedAttributes
 from learner_client.data.record import EpochStart, Place, SampleChecksums
 from learner_client.private_names import Warn
 
-T = TypeVar("T")
 
-
-class Epochs(Generic[T]):
+class Epochs[T]:
     """The endless sequence of a loader's epochs. An iterator has only one.
 
     Args:

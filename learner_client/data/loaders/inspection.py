@@ -1,7 +1,5 @@
 """Inspects a script's data loader: its parts, its kind and the contents of its batches."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import random

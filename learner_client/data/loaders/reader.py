@@ -8,13 +8,11 @@ To resume, call `Reader.try_match` with a recorded position, and then `resume` o
 `epochs` module describes a place, and the `resuming` module a position.
 """
 
-from __future__ import annotations
-
 import itertools
 from abc import abstractmethod
 from collections import deque
 from collections.abc import Iterable, Iterator
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from torch.utils.data import DataLoader
 
@@ -27,14 +25,12 @@ from learner_client.data.record import EpochStart, LoaderPosition, Place
 from learner_client.data.sources import SourceMeter
 from learner_client.private_names import Warn
 
-T = TypeVar("T")
-
 MANY_STEPS: Final = 20
 """No step consumes this many steps' batches, even if a ``GradScaler`` skips some steps."""
 _MAX_AHEAD: Final = 256
 
 
-class Reader(Cursor[T]):
+class Reader[T](Cursor[T]):
     """The cursor of a call of ``batches`` or ``resume_loader`` whose position is recorded.
 
     Attributes:

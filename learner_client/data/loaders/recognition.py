@@ -12,8 +12,6 @@ and ``epochs.kind`` both hold classes and lengths. ``length`` is the samples per
 is unknown, and ``size`` is the samples in the first batch.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from dataclasses import replace

@@ -16,8 +16,6 @@ None to resume. This library's own samplers and streams are *self-positioned* by
 See docs/checkpoints.md#resuming-data for the user's view.
 """
 
-from __future__ import annotations
-
 import itertools
 import logging
 import sys
@@ -25,7 +23,7 @@ import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from functools import cached_property
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from decoupled_diloco.errors import Reason
 from learner_client.compat.data_records import BareCount
@@ -38,8 +36,6 @@ from learner_client.data.record import LoaderPosition, Place
 from learner_client.private_names import Warn, private_name
 
 _LOG: Final = logging.getLogger("learner_client")
-
-T = TypeVar("T")
 
 
 class RecordedLoaders:
@@ -62,7 +58,7 @@ class RecordedLoaders:
         self._reader_ids = itertools.count()
         self._open_readers: list[Reader[Any]] = []
 
-    def add(
+    def add[T](
         self,
         loader: Iterable[T],
         start: int | None,
@@ -88,7 +84,7 @@ class RecordedLoaders:
         self._waiting_readers[next(self._reader_ids)] = reader
         return reader
 
-    def begin(self, reader: Reader[T]) -> None:
+    def begin[T](self, reader: Reader[T]) -> None:
         """Skips the reader's ``start`` batches, or else resumes it if it may.
 
         The other waiting readers that may resume do so now too, because the script may zip() them.
@@ -104,7 +100,7 @@ class RecordedLoaders:
         if reader not in self._open_readers:
             self._open_readers.append(reader)
 
-    def close(self, reader: Reader[T]) -> None:
+    def close[T](self, reader: Reader[T]) -> None:
         """Ends a reader, and frees its claimed position if no step has used it. Idempotent."""
         reader.epochs.close()
         reader.is_closed = True
@@ -417,7 +413,7 @@ class RecordedLoaders:
         return ""
 
 
-class _OwnedReader(Reader[T]):
+class _OwnedReader[T](Reader[T]):
     """A reader whose calls as a `Cursor` go through the `RecordedLoaders` that added it."""
 
     def __init__(self, owner: RecordedLoaders, loader: Iterable[T], **options: Any) -> None:  # noqa: ANN401

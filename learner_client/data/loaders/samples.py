@@ -5,8 +5,6 @@ differ between the probes come from random augmentation, so only the others are 
 record. A comparison returns True for the same data, False for other data, or None if it is unsure.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

@@ -7,8 +7,6 @@ a layer as ``[stack, out, in]``, a table as ``[stack, lookup, out]``, and anythi
 A piece refers to the axes of the run's tensor, and a box to the axes of the leaf.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from fnmatch import fnmatchcase

@@ -1,7 +1,5 @@
 """Lets the run average a pytree of statistics, as it does the buffers of a PyTorch model."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Collection, Mapping
 from typing import Final

@@ -4,13 +4,11 @@ The run merges the learners' models in *fragments*, one in each *round*. The *pu
 are the merged ones.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import jax
 import numpy as np
@@ -27,8 +25,6 @@ from learner_client.integrations.jax.state import PrivateState, TreeRegistry, Tr
 from learner_client.integrations.jax.trees import PyTree, Tree
 from learner_client.learner import Learner
 from learner_client.session import Session
-
-T = TypeVar("T")
 
 _LOG: Final = logging.getLogger("learner_client")
 _TORCH_ONLY: Final = {
@@ -289,7 +285,7 @@ class JaxLearner(Learner):
         stateful = self._options.stateful
         return TreeRegistry(self._trees, self._inner, self._private, stateful, self._position)
 
-    def _call(self, name: str, work: Callable[[Session], T]) -> T:
+    def _call[T](self, name: str, work: Callable[[Session], T]) -> T:
         self._params.check_alive()
         return super()._call(name, work)
 

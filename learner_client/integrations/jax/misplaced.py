@@ -4,8 +4,6 @@ The outer optimizer can drive a variance in ``params`` below zero, and statistic
 run does not hold are missing from its model. Master weights outside ``params`` undo every update.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections.abc import Collection, Iterable, Iterator, Mapping

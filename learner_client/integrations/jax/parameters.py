@@ -7,8 +7,6 @@ A fragment's *pushed* values are those that this learner last sent, and its *pub
 the result of the run's merge.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections.abc import Callable, Collection, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Loads a run's published (merged) model into a pytree, once or for each evaluation."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 

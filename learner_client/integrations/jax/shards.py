@@ -6,8 +6,6 @@ device. On the host, a box has its axes in the run's order, and the devices tran
 A *box* is a (start, stop) for each axis. An ``order`` lists the array's axes as the run holds them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 from typing import Any, Final, NamedTuple

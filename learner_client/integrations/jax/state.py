@@ -4,8 +4,6 @@ Each of a learner's trees is one of the four kinds of state in `checkpoint.regis
 merged, ``buffers`` is averaged, ``opt_state`` is shareable, and ``private`` is private.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import re

@@ -4,11 +4,9 @@ The script and the learner pass the tree back and forth. After the learner has r
 script must `Tree.take` the tree before its next step, or that step would undo the fleet's update.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping, MutableMapping
-from typing import Any, TypeAlias
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -19,8 +17,8 @@ from decoupled_diloco.errors import Reason, UsageError
 from learner_client.core.progress import note_progress
 from learner_client.integrations.jax.shards import place_like, read_whole
 
-PyTree: TypeAlias = Any
-Leaf: TypeAlias = Any
+type PyTree = Any
+type Leaf = Any
 """An array of JAX or NumPy, or a Python number."""
 
 

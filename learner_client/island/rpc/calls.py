@@ -12,8 +12,6 @@ Requests and replies travel as JSON over TCP, and their bytes over gloo. ``_star
 connections between rank 0 and each other rank.
 """
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import contextlib
@@ -27,7 +25,7 @@ from collections import deque
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from functools import partial
-from typing import Any, Concatenate, Final, NamedTuple, ParamSpec, TypeVar
+from typing import Any, Concatenate, Final, NamedTuple
 
 from decoupled_diloco import machine
 from decoupled_diloco.codecs import Payload
@@ -48,16 +46,12 @@ from learner_client.transport.tasks import cancel
 
 _LOG = logging.getLogger(__name__)
 
-P = ParamSpec("P")
-R = TypeVar("R")
 
 _NUM_THREADS: Final = 2
 """Jobs that run at once on a rank, so that an update need not wait for a push."""
 
 _NUM_CALL_NUMBERS: Final = 1 << 29
 """Call numbers wrap around here, so that their tags fit 31 bits."""
-
-T = TypeVar("T")
 
 
 class _Pending(NamedTuple):
@@ -128,7 +122,7 @@ class HandleTable:
         # Finalizers run in any thread at any time, so they take no lock.
         self._released: deque[int] = deque()
 
-    def add(self, handle: T) -> T:
+    def add[T](self, handle: T) -> T:
         """Makes an object the handle of a new value, and returns it."""
         self._numbers[id(handle)] = next(self._counter)
         # The callback gets only the id, because a reference would keep the handle alive.
@@ -174,10 +168,10 @@ class Call(NamedTuple):
     exchange: Callable[[Addressed, Addressed], None]
 
 
-Job = Callable[Concatenate[Call, P], R]
+type Job[**P, R] = Callable[Concatenate[Call, P], R]
 """Called with a `Call` and the arguments. It may raise ``DilocoError`` only after all exchanges."""
 
-Transfer = Callable[P, Coroutine[Any, Any, R]]
+type Transfer[**P, R] = Callable[P, Coroutine[Any, Any, R]]
 """Called with the arguments. Unlike a job's result, its result may not contain a `Bulk`."""
 
 
@@ -289,7 +283,7 @@ class Calls:
 
     # -- on rank 0, in any thread ----------------------------------------------------------
 
-    def run(self, job: Job[P, R], /, *args: P.args, **kwargs: P.kwargs) -> list[R]:
+    def run[**P, R](self, job: Job[P, R], /, *args: P.args, **kwargs: P.kwargs) -> list[R]:
         """Runs a job on all ranks, and returns their results by rank. It blocks.
 
         The caller must keep the handles of the values that the job uses until this returns.
@@ -299,7 +293,7 @@ class Calls:
         """
         return self.scatter({}, job, *args, **kwargs)
 
-    def scatter(
+    def scatter[**P, R](
         self,
         data: Mapping[int, Sequence[Payload]],
         job: Job[P, R],
@@ -329,13 +323,13 @@ class Calls:
             raise decode_error(own_error)
         return [own_result, *map(partial(_decode_reply, command), replies, payloads)]
 
-    async def transfer(
+    async def transfer[**P, R](
         self, transfer: Transfer[P, R], /, *args: P.args, **kwargs: P.kwargs
     ) -> list[R]:
         """Runs a transfer on all ranks, on rank 0 in the current loop. It raises as `run`."""
         return await self.transfer_keeping(None, transfer, *args, **kwargs)
 
-    async def transfer_keeping(
+    async def transfer_keeping[**P, R](
         self, handle: object, transfer: Transfer[P, R], /, *args: P.args, **kwargs: P.kwargs
     ) -> list[R]:
         """Like `transfer`, and keeps a handle until all ranks reply, even after a cancellation."""

@@ -10,8 +10,6 @@ mypy therefore checks the arguments and the reply against the handler. The same 
 they travel: msgspec turns the values into JSON values, and back into the annotated types.
 """
 
-from __future__ import annotations
-
 import inspect
 import typing
 from collections.abc import Callable, Mapping, Sequence

@@ -3,8 +3,6 @@
 They are JSON, because torch's object collectives load pickles.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import json

@@ -9,15 +9,13 @@ All ranks must call a method that is marked as a *collective*, in the same order
 other rank.
 """
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import itertools
 import threading
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Hashable, Iterator, Mapping
 from datetime import timedelta
-from typing import Any, Final, ParamSpec, TypeVar, cast
+from typing import Any, Final, cast
 
 import torch.distributed as dist
 import xxhash
@@ -25,7 +23,7 @@ import xxhash
 from decoupled_diloco import open_files
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.threads import run_beside
-from learner_client.core.rank_table import RankTable, V, split_row
+from learner_client.core.rank_table import RankTable, split_row
 from learner_client.island.rpc.commands import Commands, Request
 from learner_client.island.rpc.frames import (
     decode_error,
@@ -37,10 +35,6 @@ from learner_client.island.rpc.frames import (
     value_of,
 )
 from learner_client.island.rpc.star import ROOT_RANK, Star
-
-P = ParamSpec("P")
-T = TypeVar("T")
-R = TypeVar("R")
 
 GROUP_NAME: Final = "diloco"
 """Describes the island's own process groups."""
@@ -113,7 +107,7 @@ class Ranks:
         other.group = self.new_group()
         return other
 
-    def share(self, value: T) -> list[T]:
+    def share[T](self, value: T) -> list[T]:
         """Returns every rank's JSON value, by rank. A collective.
 
         For a value that grows with the model, use `share_distinct` or `share_table`.
@@ -126,7 +120,7 @@ class Ranks:
             frames = self._all_gather(frame.ljust(longest))
         return [value_of(x) for x in frames]
 
-    def share_distinct(self, value: T) -> tuple[list[T], list[int]]:
+    def share_distinct[T](self, value: T) -> tuple[list[T], list[int]]:
         """Like `share`, but a value that several ranks have travels and is decoded only once.
 
         Returns:
@@ -146,7 +140,7 @@ class Ranks:
         distinct = [value_of(frames[start:stop]) for start, stop in itertools.pairwise(starts)]
         return distinct, index_by_rank
 
-    def share_table(self, own: Mapping[str, V]) -> RankTable[V]:
+    def share_table[V: Hashable](self, own: Mapping[str, V]) -> RankTable[V]:
         """Returns a table of every rank's values by tensor name, given this rank's. A collective.
 
         Names and values are shared separately, because ranks mostly differ only in their values.
@@ -157,7 +151,7 @@ class Ranks:
             *self.share_distinct(name_pattern), [distinct_values[x] for x in index_by_rank]
         )
 
-    def broadcast(self, value: T | None) -> T:
+    def broadcast[T](self, value: T | None) -> T:
         """Returns rank 0's JSON value on all ranks. A collective, which suits large values."""
         distinct, _ = self.share_distinct(value if self.is_root else None)
         return cast(T, distinct[ROOT_RANK])
@@ -166,7 +160,7 @@ class Ranks:
         """Waits for all ranks. All raise ``UsageError`` if they are in different calls."""
         self.reduce(call, value=None, combine=len)  # Only the comparison of ``call`` matters.
 
-    def reduce(self, call: str, value: T, combine: Callable[[list[T]], R]) -> R:
+    def reduce[T, R](self, call: str, value: T, combine: Callable[[list[T]], R]) -> R:
         """Gathers every rank's JSON value on rank 0, and returns ``combine`` of them on all.
 
         ``combine`` runs inside `on_root`, so it may send orders. All ranks raise ``UsageError``
@@ -190,7 +184,7 @@ class Ranks:
                 self._star.send((call, value))
         return self.on_root(gather)
 
-    def on_each(self, work: Callable[[], T]) -> T:
+    def on_each[T](self, work: Callable[[], T]) -> T:
         """Runs ``work`` on every rank. If it fails on one, all raise. A collective."""
         try:
             result = work()
@@ -202,7 +196,7 @@ class Ranks:
             raise decode_error(next(filter(None, errors)))
         return result
 
-    def on_root(self, work: Callable[[], T], *, may_wait: bool = False) -> T:
+    def on_root[T](self, work: Callable[[], T], *, may_wait: bool = False) -> T:
         """Runs ``work`` on rank 0 and returns its result, or raises its error, on all ranks.
 
         This is a collective. The other ranks execute rank 0's commands in the meantime.
@@ -230,12 +224,12 @@ class Ranks:
             self._are_listening = False
         return result
 
-    def run(self, handler: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+    def run[**P, T](self, handler: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Calls one of `orders` on all ranks, and returns rank 0's result. See `order`."""
         with self.order(handler, *args, **kwargs):
             return handler(*args, **kwargs)
 
-    def order(
+    def order[**P](
         self, handler: Callable[P, object], /, *args: P.args, **kwargs: P.kwargs
     ) -> contextlib.AbstractContextManager[None]:
         """Makes the other ranks call one of `orders` while rank 0 runs the ``with`` block.

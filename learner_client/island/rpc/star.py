@@ -4,8 +4,6 @@ gloo needs three packets and two threads for the smallest message, and rank 0 ha
 messages per rank and round. Tensors still travel over gloo.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import os

@@ -4,8 +4,6 @@ Python runs this file at the start of every process of a learner, so it reaches 
 torchrun or a shell. Some of those processes never train, so it imports only the standard library.
 """
 
-from __future__ import annotations
-
 import contextlib
 import importlib
 import importlib.machinery

@@ -4,8 +4,6 @@ Releases up to 0.3.0 saved a Python number and a scalar tensor alike, and told t
 stepping a copy of the optimizer. Only such a state is probed here, and the copy cannot communicate.
 """
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import logging

@@ -1,7 +1,5 @@
 """Expands a path, a folder, a glob pattern or a URL into files."""
 
-from __future__ import annotations
-
 import glob
 import os
 from collections.abc import Iterator
@@ -9,8 +7,8 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from decoupled_diloco import presence
 from decoupled_diloco.errors import Reason, UsageError
-from decoupled_diloco.storage import presence
 from decoupled_diloco.text import without_credentials
 from learner_client.train.sources.formats import SHARD_SUFFIXES
 from learner_client.train.sources.names import is_documentation

@@ -1,7 +1,5 @@
 """Tells the format of a data file by its suffix, and refuses content that contradicts it."""
 
-from __future__ import annotations
-
 import re
 from enum import StrEnum
 from typing import Final

@@ -1,7 +1,5 @@
 """Lists the files that sources give, with all that is needed to read each of them alone."""
 
-from __future__ import annotations
-
 import glob
 import os
 import posixpath

@@ -1,7 +1,5 @@
 """Reads the dataset card of a folder, and refuses the manifests of other formats."""
 
-from __future__ import annotations
-
 import posixpath
 import re
 from collections.abc import Iterator, Mapping

@@ -1,7 +1,5 @@
 """Reads a file's role from its name: its series, or that it only accompanies data."""
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Iterable, Iterator

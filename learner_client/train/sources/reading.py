@@ -1,11 +1,9 @@
 """Turns files into token ids."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
-from typing import Final, TypeVar
+from typing import Final
 
 import numpy as np
 
@@ -16,8 +14,6 @@ from learner_client.train.sources.streams import OnBytes, unreadable
 from learner_client.train.sources.summary import FileSummary, Summary
 from learner_client.train.sources.token_shards import MAX_VOCAB_SIZE, Ids, read_ids
 from learner_client.train.tokenizer import Tokenizer
-
-RecordT = TypeVar("RecordT")
 
 _BLANK_LINE: Final = "\n\n"
 _BATCH_CHARACTERS: Final = 1 << 20
@@ -119,7 +115,7 @@ class TokenReader:
                 "padding, its download is incomplete"
             )
 
-    def _good(
+    def _good[RecordT](
         self, records: Iterable[object], kind: type[RecordT], counts: FileSummary
     ) -> Iterator[RecordT]:
         for number, record in enumerate(records, 1):

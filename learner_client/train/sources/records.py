@@ -1,7 +1,5 @@
 """Reads the text of a file: plain text in pieces, and JSON, CSV, Parquet and Arrow by record."""
 
-from __future__ import annotations
-
 import array
 import csv
 import io
@@ -138,7 +136,7 @@ def _ids_of(values: list[Any], record: object, position: str) -> Ids | BadRecord
         values = list(itertools.compress(values, mask))
     try:
         return np.frombuffer(array.array("q", values), np.int64)
-    except (TypeError, OverflowError):
+    except TypeError, OverflowError:
         return BadRecord("has a value that is not a token id", position)
 
 
@@ -245,7 +243,7 @@ def _decode_line(line: str) -> object:
     """Tries msgspec, which is much faster than ``json``, but refuses some of what that accepts."""
     try:
         return msgspec.json.decode(line)
-    except (ValueError, msgspec.DecodeError):
+    except ValueError, msgspec.DecodeError:
         return _DECODER.decode(line)
 
 

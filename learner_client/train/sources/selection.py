@@ -11,8 +11,6 @@ A run pins the hash of its corpus, and its pods prepare that corpus at every sta
 these steps that chooses other files therefore stops such a run, and needs an upgrade step.
 """
 
-from __future__ import annotations
-
 import posixpath
 from collections import defaultdict
 from collections.abc import Iterable

@@ -4,8 +4,6 @@ A word such as "dev" or "test" may also belong to a topic. It names a split only
 split, as in ``wiki.train`` and ``wiki.test``. Anywhere else the user must choose the files.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterator
 from enum import StrEnum

@@ -1,7 +1,5 @@
 """Opens a data file, local or behind an fsspec URL, and decompresses it as it is read."""
 
-from __future__ import annotations
-
 import bz2
 import errno
 import gzip
@@ -19,7 +17,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import PurePosixPath
-from typing import IO, Any, Final, TypeVar
+from typing import IO, Any, Final
 
 import tenacity
 import zstandard
@@ -29,7 +27,6 @@ from decoupled_diloco.text import without_credentials
 
 logger = logging.getLogger(__name__)
 
-ResultT = TypeVar("ResultT")
 
 PATIENCE_S: Final = 900.0
 """Duration of an outage that a read outlasts."""
@@ -275,7 +272,7 @@ def is_passing(error: BaseException | None) -> bool:
     )
 
 
-def retried(name: str, read: Callable[[], ResultT], patience_s: float) -> ResultT:
+def retried[ResultT](name: str, read: Callable[[], ResultT], patience_s: float) -> ResultT:
     """Calls ``read`` until it succeeds, fails for good, or has failed for ``patience_s``."""
 
     def warn_once(state: tenacity.RetryCallState) -> None:

@@ -1,7 +1,5 @@
 """Records what was read into a corpus and what was skipped."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 from collections.abc import Mapping
@@ -134,7 +132,7 @@ def load_summary(folder: Path) -> Summary | None:
     """Reads ``sources.json``. Training does not need it, so a missing or bad file gives None."""
     try:
         return msgspec.convert(json.loads((folder / SUMMARY_FILE).read_bytes()), Summary)
-    except (OSError, ValueError, msgspec.ValidationError):
+    except OSError, ValueError, msgspec.ValidationError:
         return None
 
 

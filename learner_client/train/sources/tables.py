@@ -1,7 +1,5 @@
 """Finds the files that a data job has left in a folder, but that no longer count."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterable

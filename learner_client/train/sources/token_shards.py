@@ -1,7 +1,5 @@
 """Reads token shards of NumPy, llm.c, Megatron and datatrove, and nanoGPT's bare ids."""
 
-from __future__ import annotations
-
 import io
 import math
 import posixpath

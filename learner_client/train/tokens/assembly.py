@@ -1,7 +1,5 @@
 """Writes the token files of a corpus folder from its parts, and holds some tokens out."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path

@@ -6,8 +6,6 @@ its error. The block stays until it is the least recently used, or until it is r
 a failure. Threads start on demand, and end when the queue is empty.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections import OrderedDict, deque

@@ -4,8 +4,6 @@
 corpus hash covers a digest of each shard's digests, so a block is verified without reading others.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import hashlib
 import itertools

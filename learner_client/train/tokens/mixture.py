@@ -5,8 +5,6 @@ windows within each group of chunks. The sources take turns according to their s
 begins its next epoch when it is used up. Stored runs depend on the order, so it never changes.
 """
 
-from __future__ import annotations
-
 import functools
 from typing import Final
 

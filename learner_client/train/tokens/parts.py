@@ -1,7 +1,5 @@
 """Reads a few files into one shard, and records the result so that the work is never repeated."""
 
-from __future__ import annotations
-
 import dataclasses
 import hashlib
 import json
@@ -13,6 +11,7 @@ from typing import IO, Any, Final
 import msgspec
 import numpy as np
 
+from decoupled_diloco import presence
 from decoupled_diloco.files import fsync_path, storage_errors, write_file
 from learner_client.train.sources.listing import ListedFile
 from learner_client.train.sources.reading import Reading, TokenReader
@@ -93,9 +92,9 @@ def finished_part(task: Task, reading: Reading, folder: Path) -> Part | None:
     try:
         values = json.loads((folder / f"{task.key(reading)}.json").read_bytes())
         part = msgspec.convert(values, Part)
-    except (OSError, ValueError, msgspec.ValidationError):
+    except OSError, ValueError, msgspec.ValidationError:
         return None
-    is_lost = part.shard.is_in_folder and not (folder / part.shard.location).exists()
+    is_lost = part.shard.is_in_folder and not presence.exists(folder / part.shard.location)
     return None if is_lost else part
 
 

@@ -1,7 +1,5 @@
 """Decides what a corpus is made of and how it is stored, before any file is read whole."""
 
-from __future__ import annotations
-
 import logging
 import math
 import posixpath
@@ -154,7 +152,7 @@ def _shares(weights: Sequence[str | float], num_sources: int) -> list[float]:
     try:
         numbers = [float(word.removesuffix("%")) for word in words]
         total = math.fsum(numbers)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         numbers = []
         total = math.nan
     is_valid = 0 < total < math.inf and min(numbers) * TURNS >= total

@@ -1,7 +1,5 @@
 """A run of token ids in a file, and the digests that verify it."""
 
-from __future__ import annotations
-
 import bisect
 import itertools
 from collections.abc import Iterator, Sequence

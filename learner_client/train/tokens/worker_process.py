@@ -5,8 +5,6 @@ and then one task at a time. The worker answers each with ``progress``, and then
 ``error``. It exits as soon as its input closes, so it does not outlive a parent that is killed.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import os

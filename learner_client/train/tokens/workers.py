@@ -6,8 +6,6 @@ as finished once its JSON file exists, which is written last. The folder is remo
 is complete, or when a small job fails.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import math
 import queue
@@ -19,7 +17,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from decoupled_diloco import machine
+from decoupled_diloco import machine, presence
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.files import storage_errors
 from learner_client.train.sources.reading import Reading
@@ -47,7 +45,7 @@ def parts_folder(destination: Path, tasks: Sequence[Task]) -> Iterator[Path]:
     """Yields the folder for the parts of a corpus. It outlasts the failure of a large job."""
     folder = destination.with_name(f".{destination.name}.parts")
     with storage_errors(destination, "writing"):
-        is_kept = folder.exists() or _is_large(tasks)
+        is_kept = presence.exists(folder) or _is_large(tasks)
         folder.mkdir(parents=True, exist_ok=True)
     try:
         yield folder

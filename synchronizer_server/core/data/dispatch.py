@@ -17,8 +17,6 @@ may thus hold leases that the new leader does not know. The term therefore begin
    later claim is accepted only for leases that a record lists and that have not expired.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from dataclasses import dataclass, field

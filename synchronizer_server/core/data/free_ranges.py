@@ -1,7 +1,5 @@
 """The unleased data: ranges that were returned, and data that was never leased."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 

@@ -1,7 +1,5 @@
 """One incarnation's data leases in one source, and how much of them is merged."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace

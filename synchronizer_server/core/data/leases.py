@@ -26,8 +26,6 @@ leases is still bounded. Beyond 512 unmerged leases, new ones grow longer. At `M
 are reclaimed and the learner continues with new ones.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Final

@@ -1,7 +1,5 @@
 """Keeps the data positions that one incarnation has reported, until its steps are settled."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from dataclasses import dataclass, field
 from itertools import groupby

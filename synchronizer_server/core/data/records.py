@@ -5,8 +5,6 @@ Each of these objects keeps its JSON text. The leader thus encodes it once, and 
 once.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import cached_property

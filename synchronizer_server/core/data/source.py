@@ -15,8 +15,6 @@ their newest leases, or list ends that they have returned. When a learner rejoin
 makes the account agree with them.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence

@@ -9,8 +9,6 @@ the same step. A learner that is stopped or killed reports no failure.
 The evidence is kept only in the leader's memory. A round record lists suspects as returned data.
 """
 
-from __future__ import annotations
-
 from bisect import insort
 from dataclasses import replace
 from typing import Final

@@ -1,7 +1,5 @@
 """Finds learners that repeat data: each other's batches, their own, or a used-up data shard."""
 
-from __future__ import annotations
-
 from typing import Any, Final, NamedTuple
 
 from decoupled_diloco.values.fingerprints import Opening

@@ -7,8 +7,6 @@ its own history. Its peers then decide whether a rise is the learner's or the fl
 A site that moves on to harder data diverges too, so this is only ever a warning. See `peers`.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections import deque

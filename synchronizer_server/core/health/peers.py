@@ -8,8 +8,6 @@ Harm is judged from levels, which do not depend on a loss's scale; see `scales`.
 loss can only count in a learner's favor.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict, deque
 from collections.abc import Sequence

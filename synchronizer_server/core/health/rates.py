@@ -1,7 +1,5 @@
 """Finds learners whose learning rates differ widely at the same global step."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """Finds the learners whose work keeps missing the model, and says why and what helps."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from dataclasses import dataclass, field
 from enum import StrEnum

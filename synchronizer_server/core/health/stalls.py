@@ -1,7 +1,5 @@
 """Finds learners whose heartbeats continue although their training steps have stopped."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import Final

@@ -7,8 +7,6 @@ failing store, ends it at once. Any other wait ends it once the oldest round is 
 own pace, so neither long steps nor long rounds count as a stall.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field

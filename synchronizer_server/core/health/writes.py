@@ -1,7 +1,5 @@
 """Tells a write to the store that hangs from one that is merely large."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from decoupled_diloco.layout import Layout

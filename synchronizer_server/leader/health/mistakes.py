@@ -1,7 +1,5 @@
 """Warns of mistakes in the learners' scripts that show only in the fleet as a whole."""
 
-from __future__ import annotations
-
 import math
 from typing import Final
 

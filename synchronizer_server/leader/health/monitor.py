@@ -3,8 +3,6 @@
 The core learns only the verdicts, as events. A tape therefore replays whatever the judge's rules.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from statistics import fmean

@@ -6,8 +6,6 @@ recovered or its time is up. The case is kept for the rest of the term, so that 
 doubles the time. After a failover, `inherit` opens it again from the learner's own hello.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable

@@ -1,7 +1,5 @@
 """Gathers what the leader knows about its health, and has it judged."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from statistics import median_low
 

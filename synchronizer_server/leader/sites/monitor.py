@@ -1,7 +1,5 @@
 """Journals which learners are in each site, and warns of a relay that is lost or unused."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

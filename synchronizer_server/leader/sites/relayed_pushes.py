@@ -5,8 +5,6 @@ of them can be *released*, and its learner sends the same payload directly. Ever
 is handled this way, so a push is never lost with a relay and never counts twice.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Sequence
@@ -32,7 +30,7 @@ from synchronizer_server.leader.sites.routing import Batch, RelayedPush, Site
 from synchronizer_server.leader.staging import hold, ranges_at_hub, stage_ranges
 from synchronizer_server.merge.sums import Summands
 from synchronizer_server.shards.announcing import RangedPush
-from synchronizer_server.tasks import first_of
+from synchronizer_server.tasks import first_of, shield
 
 logger = logging.getLogger(__name__)
 
@@ -66,7 +64,7 @@ async def push_through_relays(engine: Engine, transfer: PendingPush, header: pb.
         # Until the relay has any bytes, the delay may be the relay's and not the learner's.
         hold(engine, transfer, ev.WAIT_FOR_RELAY)
         engine.spawn(_weigh(engine, batch, push))
-    await asyncio.shield(push.released)
+    await shield(push.released)
     return transfer.answer.done()
 
 
@@ -181,7 +179,7 @@ async def _validate(engine: Engine, batch: Batch, push: RelayedPush) -> bool:
     try:
         async with asyncio.timeout(patience_s) as deadline:
             push.ranges.on_progress = progressed
-            await first_of(push.ranges.validate(), asyncio.shield(push.released))
+            await first_of(push.ranges.validate(), shield(push.released))
     except TimeoutError:
         if not _doubt_silent(batch, patience_s) and num_arrived == size:
             _pause_sums(engine, batch.site, "the relay does not validate the pushes that it has")
@@ -244,7 +242,7 @@ class _Sum:
     async def run(self) -> None:
         """Returns once the pushes are accepted or released, or only some of them are left."""
         engine = self._engine
-        ended = [asyncio.shield(x.released) for x in self._pushes]
+        ended = [shield(x.released) for x in self._pushes]
         self._order()
         self._hold("")
         try:

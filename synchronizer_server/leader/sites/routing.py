@@ -4,8 +4,6 @@ A relay carries the ranges of some shards, so a learner treats its address like 
 shards, a fragment is one range. Nothing here is stored: relays and learners return in each term.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import math

@@ -1,7 +1,5 @@
 """Gives each test real clusters of its own, so that any test can run alone."""
 
-from __future__ import annotations
-
 import contextlib
 import sys
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """`make test-k8s KUBECONFIG=FILE` passes on a real cluster, and leaves it as it was."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

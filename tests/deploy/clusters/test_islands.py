@@ -1,7 +1,5 @@
 """The values of `diloco plan` run a user's script as an island of several pods under torchrun."""
 
-from __future__ import annotations
-
 import json
 import sys
 import time

@@ -1,7 +1,5 @@
 """A killed pod returns quickly however often that happens, and a crashing script backs off."""
 
-from __future__ import annotations
-
 import json
 import random
 import time

@@ -1,7 +1,5 @@
 """A fleet of the chart outlives the loss and the drain of a node."""
 
-from __future__ import annotations
-
 import time
 from datetime import datetime
 

@@ -1,7 +1,5 @@
 """An operator's commands reach a fleet with TLS by its context alone, also after a failover."""
 
-from __future__ import annotations
-
 import base64
 import json
 import sys

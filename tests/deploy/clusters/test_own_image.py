@@ -1,7 +1,5 @@
 """The chart runs the README's train.py from a user's image, behind enforced network policies."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

@@ -1,7 +1,5 @@
 """A partition by NetworkPolicy passes only where policies cut open connections."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

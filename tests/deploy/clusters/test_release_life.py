@@ -1,7 +1,5 @@
 """No everyday operation on a release strands its run, or passes an old run off as a new one."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

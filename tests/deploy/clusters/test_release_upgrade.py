@@ -1,7 +1,5 @@
 """A fleet of the previous release's manifests or chart is upgraded as the manual says."""
 
-from __future__ import annotations
-
 import json
 import time
 from itertools import pairwise

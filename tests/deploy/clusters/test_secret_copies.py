@@ -1,7 +1,5 @@
 """The scripts and documented commands that take Secrets from the hub."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """A hub and its sites, each a release of the chart, live through the events of a long run."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

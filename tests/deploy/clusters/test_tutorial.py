@@ -3,8 +3,6 @@
 Docker and both clusters are real. Only kind is replaced, because its nodes come from a registry.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

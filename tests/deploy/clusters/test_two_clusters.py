@@ -1,7 +1,5 @@
 """A hub and a datacenter, joined by mutual TLS, exchange payloads and outlive faults."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """`diloco up` takes a script to a chaos verdict on two clusters, and guards their upgrades."""
 
-from __future__ import annotations
-
 import json
 import shlex
 import shutil

@@ -1,7 +1,5 @@
 """A fleet of containers as a test sees it: compose, the engine, and `diloco` on published ports."""
 
-from __future__ import annotations
-
 import functools
 import json
 import os
@@ -102,7 +100,7 @@ class ComposeFleet:
         """The output of `diloco status`; None while no synchronizer answers."""
         try:
             seen = json.loads(self.diloco("status", "--json"))
-        except (AssertionError, ValueError):
+        except AssertionError, ValueError:
             return None
         return seen if seen["status"] is not None else None
 

@@ -1,7 +1,5 @@
 """The fleet that all container tests share, in the order of the tests."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

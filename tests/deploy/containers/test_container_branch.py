@@ -1,7 +1,5 @@
 """A branch in a compose project of its own trains to its end beside its running parent."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 

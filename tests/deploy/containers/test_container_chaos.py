@@ -1,7 +1,5 @@
 """`diloco chaos run --injector docker`: what is promised of a fault holds, and everything heals."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

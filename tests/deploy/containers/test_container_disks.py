@@ -1,7 +1,5 @@
 """Stores on small disks: a fleet changes over to them while it trains, and outlives a full one."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tests.deploy.containers.compose_fleet import (

@@ -1,7 +1,5 @@
 """A fleet of containers stops, resumes where it was, and leaves the usual run files."""
 
-from __future__ import annotations
-
 import json
 
 from tests.deploy.containers.compose_fleet import (

@@ -1,7 +1,5 @@
 """A fleet of containers trains, loses its leader and a learner, is scaled and looked at."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

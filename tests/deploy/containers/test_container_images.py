@@ -1,7 +1,5 @@
 """The images have no root user, compiler or secret, and only the locked packages."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Prometheus, of the overlay for observability, sees the fleet as the dashboard shows it."""
 
-from __future__ import annotations
-
 import json
 import re
 import urllib.parse

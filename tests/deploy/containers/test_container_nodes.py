@@ -1,7 +1,5 @@
 """The three-node layout loses a node at a time, and merges on without an operator."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

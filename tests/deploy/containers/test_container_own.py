@@ -1,7 +1,5 @@
 """`docker compose up` runs the README's train.py, an island or a Trainer, from a user's image."""
 
-from __future__ import annotations
-
 import json
 import os
 import shlex

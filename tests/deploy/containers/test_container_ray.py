@@ -4,8 +4,6 @@ Ray asks the metadata addresses of several clouds when it starts. The containers
 one network that has nothing but loopback.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Learners train through their datacenter's relay, and around it while it is dead."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """No everyday Compose command strands the run of a user's script that has fixed data shards."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

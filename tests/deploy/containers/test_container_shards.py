@@ -1,7 +1,5 @@
 """A fleet with shards: it trains, survives a shard's loss, and gives its shards up."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

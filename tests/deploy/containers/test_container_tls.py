@@ -1,7 +1,5 @@
 """A fleet with certificates: it trains, renews them at work, and keeps strangers out."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Any

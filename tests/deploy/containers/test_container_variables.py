@@ -1,7 +1,5 @@
 """Docker Compose resolves the documented variables as the manual says."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import subprocess

@@ -1,7 +1,5 @@
 """A test's view of a fleet on a cluster, through kubectl and the processes' status."""
 
-from __future__ import annotations
-
 import functools
 import json
 import os
@@ -187,7 +185,7 @@ class Cluster:
         try:
             done = self.attempt("exec", pod, "--", "python", "-c", _ASK, timeout_s=30)
             return dict(json.loads(done.stdout)["status"])
-        except (ValueError, KeyError):
+        except ValueError, KeyError:
             return None
 
     def leader(self) -> tuple[str, dict[str, Any]] | None:

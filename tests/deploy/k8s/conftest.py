@@ -1,7 +1,5 @@
 """The fleet that all cluster tests share, and its watcher."""
 
-from __future__ import annotations
-
 import os
 import signal
 from collections.abc import Iterator

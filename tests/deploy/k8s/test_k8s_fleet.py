@@ -1,7 +1,5 @@
 """A fleet on a real cluster trains, loses pods, nodes and versions, and no round; in this order."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import random

@@ -1,7 +1,5 @@
 """Explains to the user running the tests why a pod does not start."""
 
-from __future__ import annotations
-
 from typing import Any
 
 _NEVER = frozenset(

@@ -1,7 +1,5 @@
 """Tracks the leader and the global step on a cluster while a test injects faults."""
 
-from __future__ import annotations
-
 import threading
 import time
 from dataclasses import dataclass

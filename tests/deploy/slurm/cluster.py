@@ -3,8 +3,6 @@
 It runs inside the namespaces of scripts/slurm-tests.sh, so the paths and addresses are private.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """The cluster that all Slurm tests share."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from pathlib import Path

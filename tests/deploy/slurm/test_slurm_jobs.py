@@ -1,7 +1,5 @@
 """The job script's decisions on a real Slurm. A shell script stands in for the launcher."""
 
-from __future__ import annotations
-
 import os
 import shlex
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Real islands that are submitted as in docs/launching.md, with TLS between the hosts."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """How commands protect their connections: flags, else the environment; neither within a machine."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The status client with several synchronizers: leader, standbys and unreachable ones."""
 
-from __future__ import annotations
-
 import io
 import json
 from collections.abc import Iterator

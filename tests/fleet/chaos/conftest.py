@@ -1,7 +1,5 @@
 """Shared fixtures: a fake container engine and a fake cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, cast
 

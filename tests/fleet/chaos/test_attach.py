@@ -1,7 +1,5 @@
 """Injecting faults into a running fleet, which is found by its run directory."""
 
-from __future__ import annotations
-
 import dataclasses
 import os
 import signal

@@ -1,7 +1,5 @@
 """The command `diloco chaos run`: exit codes, results, signals, mistakes, several scenarios."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """The conductor: timing and targets of injections, recovery, and the end of a scenario."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

@@ -1,7 +1,5 @@
 """Faults that leave a process running: what they cut, and the demand that merging resumes."""
 
-from __future__ import annotations
-
 import json
 import os
 from concurrent.futures import ThreadPoolExecutor, wait

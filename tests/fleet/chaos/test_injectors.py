@@ -1,7 +1,5 @@
 """The contract of all injectors: an injected fault is visible and a healed one is gone."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Verdicts and results of scenarios, computed from synthetic records."""
 
-from __future__ import annotations
-
 import json
 import math
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A recovery that a scenario brings about may come after its end, on a slow machine."""
 
-from __future__ import annotations
-
 import pytest
 
 from diloco_fleet.chaos.conductor import Heal, Phase

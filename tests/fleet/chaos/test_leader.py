@@ -1,7 +1,5 @@
 """A fault in the leader affects the recovery of every learner."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

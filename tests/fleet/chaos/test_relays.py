@@ -1,7 +1,5 @@
 """Faults in relays: targets, recovery, and what each injector knows of relays."""
 
-from __future__ import annotations
-
 import signal
 from dataclasses import replace
 from typing import Any, cast

@@ -1,7 +1,5 @@
 """The runner heals every injected fault, whatever fails on the way."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

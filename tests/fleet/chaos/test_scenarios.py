@@ -1,7 +1,5 @@
 """Scenario files: shipped scenarios, validation, schedules and targets."""
 
-from __future__ import annotations
-
 import itertools
 import statistics
 from pathlib import Path

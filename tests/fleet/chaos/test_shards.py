@@ -1,7 +1,5 @@
 """Faults in shards: targets, recovery, and what each injector knows of shards."""
 
-from __future__ import annotations
-
 import math
 import signal
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Postponed injections: waiting for an event or a target, but not beyond the end."""
 
-from __future__ import annotations
-
 from diloco_fleet.chaos.conductor import Arm, Heal, Phase
 from diloco_fleet.chaos.scenario import Fault, FaultKind
 from tests.support.chaos.fake_fleet import FakeFleet

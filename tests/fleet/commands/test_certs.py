@@ -1,7 +1,5 @@
 """`diloco certs`: issuing, keeping and file permissions."""
 
-from __future__ import annotations
-
 import datetime
 import hashlib
 import json

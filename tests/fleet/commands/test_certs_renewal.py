@@ -1,7 +1,5 @@
 """A renewed certificate names the hosts of the old one, unless the operator replaces them."""
 
-from __future__ import annotations
-
 import pytest
 from click.testing import CliRunner
 

@@ -1,7 +1,5 @@
 """The ``diloco`` command: its surface, its settings, and its errors for bad input."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import re

@@ -3,8 +3,6 @@
 test_container_variables.py gives its settings to Compose, and test_tutorial.py deploys it.
 """
 
-from __future__ import annotations
-
 import importlib.metadata
 import json
 import re

@@ -1,7 +1,5 @@
 """``diloco join`` and ``diloco invite``, with shell commands in place of a training script."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import stat

@@ -1,7 +1,5 @@
 """Every command takes a run by its name, its folder or its address, also once it has stopped."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

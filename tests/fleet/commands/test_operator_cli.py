@@ -1,7 +1,5 @@
 """``diloco quorum``, ``drain``, ``rollback``: their requests and their output."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """``diloco promote``: choice of the standby, preview and refusals."""
 
-from __future__ import annotations
-
 import re
 from contextlib import ExitStack
 from typing import Any

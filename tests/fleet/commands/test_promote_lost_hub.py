@@ -2,8 +2,6 @@
 back: real processes and a real Redis, with links between them that the test cuts.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import multiprocessing

@@ -1,7 +1,5 @@
 """`diloco simulate` and `diloco plan`, as their users call them."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """From `diloco simulate` to `diloco replay` on the command line, and the mistakes on the way."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

@@ -1,7 +1,5 @@
 """`diloco up` and `down` drive the real helm, kubectl and chart against clusters that are fakes."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

@@ -1,7 +1,5 @@
 """`diloco doctor` against a real synchronizer, with one thing wrong at a time."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import socket

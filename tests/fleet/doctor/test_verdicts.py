@@ -1,7 +1,5 @@
 """The thresholds of the doctor's warnings and failures."""
 
-from __future__ import annotations
-
 import re
 import shutil
 from datetime import UTC, datetime, timedelta

@@ -1,7 +1,5 @@
 """The command lines that ``diloco run`` plans, and the resolution of its settings."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The processes and secrets of ``diloco run --standby``."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import os

@@ -1,7 +1,5 @@
 """``diloco prepare``: everything that processes need which `diloco run` does not start."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import stat

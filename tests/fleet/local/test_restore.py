@@ -1,7 +1,5 @@
 """Restoring a snapshot of a local fleet: all stores, from a folder or a URL."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The ends of a run: the report at its end, and what ``--resume`` finds complete."""
 
-from __future__ import annotations
-
 import json
 import signal
 from pathlib import Path

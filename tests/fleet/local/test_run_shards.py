@@ -1,7 +1,5 @@
 """``diloco run --shards``: its processes, their exits and the live view."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

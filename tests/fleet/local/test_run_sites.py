@@ -1,7 +1,5 @@
 """``diloco run --sites``: which learner is in which site, and the relays' processes."""
 
-from __future__ import annotations
-
 import pytest
 
 from decoupled_diloco.errors import Reason, UsageError

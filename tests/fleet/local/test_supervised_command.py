@@ -1,7 +1,5 @@
 """How the supervisor reads the end of a user's command, with shell scripts as the commands."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import os

@@ -1,7 +1,5 @@
 """The supervisor against small scripts in place of the fleet's processes."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The supervisor of a fleet with a standby, against small scripts in place of its processes."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Iterator
 from pathlib import Path

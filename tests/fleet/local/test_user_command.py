@@ -1,7 +1,5 @@
 """A user's command as the learners: its settings, its environment and what is refused."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

@@ -1,7 +1,5 @@
 """A site works with the tokens that `diloco certs` makes, as docs/security.md describes."""
 
-from __future__ import annotations
-
 import pytest
 from click.testing import CliRunner
 

@@ -1,7 +1,5 @@
 """A replay of decisions compares every effect, and refuses the tapes of other releases."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 

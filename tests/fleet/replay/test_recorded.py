@@ -1,7 +1,5 @@
 """Records and replays real learners that run a custom training loop in one event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import itertools

@@ -1,7 +1,5 @@
 """Tapes of release 0.1.0 replay with that release's arithmetic."""
 
-from __future__ import annotations
-
 import hashlib
 
 import pytest

@@ -1,7 +1,5 @@
 """A synthetic tape trains the shipped trainer's model; the commands that read tapes."""
 
-from __future__ import annotations
-
 import json
 import re
 

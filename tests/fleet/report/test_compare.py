@@ -1,7 +1,5 @@
 """`diloco compare` sets fleets and a script that trained alone side by side."""
 
-from __future__ import annotations
-
 import math
 import shutil
 from pathlib import Path

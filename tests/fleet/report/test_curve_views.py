@@ -1,7 +1,5 @@
 """The terminal, `diloco report` and the trackers show a run's curves, and its names as text."""
 
-from __future__ import annotations
-
 import io
 import json
 import math

@@ -1,7 +1,5 @@
 """The ledger of leased data in the report, from lines written by hand."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

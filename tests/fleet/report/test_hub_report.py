@@ -1,7 +1,5 @@
 """A fleet that `diloco run` did not start gets the full report from what its hub has stored."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

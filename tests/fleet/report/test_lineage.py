@@ -1,7 +1,5 @@
 """The final lineage and the lost rounds, from metrics written by hand."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """A long run has a bounded journal, and a report that still covers all of it."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import random

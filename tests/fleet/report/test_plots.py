@@ -1,7 +1,5 @@
 """The plot of a run, from metrics written by hand."""
 
-from __future__ import annotations
-
 import json
 import math
 from pathlib import Path

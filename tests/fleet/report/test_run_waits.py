@@ -1,7 +1,5 @@
 """For how long merging waited, by reason, from metrics written by hand."""
 
-from __future__ import annotations
-
 import json
 
 from decoupled_diloco.telemetry.waits import WaitTime

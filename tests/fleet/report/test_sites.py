@@ -1,7 +1,5 @@
 """The terminal and the report group learners by site, and give each site's bytes."""
 
-from __future__ import annotations
-
 import json
 
 from decoupled_diloco.telemetry.records import numbered

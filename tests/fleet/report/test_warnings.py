@@ -1,7 +1,5 @@
 """The run's warnings in the report, the console and the result of a chaos scenario."""
 
-from __future__ import annotations
-
 import pytest
 
 from decoupled_diloco.v1 import admin_pb2

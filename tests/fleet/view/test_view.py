@@ -1,7 +1,5 @@
 """The rendering of a status in the live view."""
 
-from __future__ import annotations
-
 import io
 
 import pytest

@@ -1,7 +1,5 @@
 """The checksums for accelerators notice the changes that a plain sum would miss."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

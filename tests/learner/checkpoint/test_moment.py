@@ -1,7 +1,5 @@
 """Restored state fits the moment, and only one copy of the state is on the host at a time."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import threading

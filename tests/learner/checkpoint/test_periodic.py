@@ -1,7 +1,5 @@
 """Periodic checkpoints are written beside the training, and a failure never stops it."""
 
-from __future__ import annotations
-
 import logging
 import math
 import threading

@@ -1,7 +1,5 @@
 """A loop with no code for checkpoints continues exactly where it stopped."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from itertools import islice

@@ -1,7 +1,5 @@
 """The choice between a snapshot, a checkpoint and a peer, against the real synchronizer."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from itertools import islice

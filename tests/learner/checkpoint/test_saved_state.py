@@ -1,7 +1,5 @@
 """Saving, loading, and misuse."""
 
-from __future__ import annotations
-
 import weakref
 
 import pytest

@@ -1,7 +1,5 @@
 """A learner's snapshot checkpoint: when it is captured, its contents, and failures."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from pathlib import Path

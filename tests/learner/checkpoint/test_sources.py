@@ -1,7 +1,5 @@
 """The source of a starting learner's optimizer state, for each combination that is on offer."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import shutil

@@ -1,7 +1,5 @@
 """However a learner recovers, its next steps are about as long as an undisturbed learner's."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

@@ -1,7 +1,5 @@
 """A checkpoint moves between a model with tied weights and a pipeline that splits their names."""
 
-from __future__ import annotations
-
 import contextlib
 
 import pytest

@@ -1,7 +1,5 @@
 """The whole state of a training process, through a file and back."""
 
-from __future__ import annotations
-
 import random
 
 import numpy as np

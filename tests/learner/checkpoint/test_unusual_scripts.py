@@ -1,7 +1,5 @@
 """Scripts that were written without checkpoints in mind get their state back too."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch.optim import SGD, AdamW

@@ -1,7 +1,5 @@
 """Pending updates, reports, retry and states of the connection: pure, fed by hand."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

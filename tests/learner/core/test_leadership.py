@@ -1,7 +1,5 @@
 """The pure logic that tracks the leader and decides when to probe."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

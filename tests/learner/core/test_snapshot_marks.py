@@ -1,7 +1,5 @@
 """Clocks alone determine which cut a learner captures, and with which counters."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

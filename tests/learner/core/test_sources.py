@@ -1,7 +1,5 @@
 """The ranking of the sources of optimizer state. checkpoint/test_sources.py has it in a fleet."""
 
-from __future__ import annotations
-
 import pytest
 
 from learner_client.core.sources import Download, Offer, StateSource, Wait, best_source

@@ -1,7 +1,5 @@
 """A shuffle by blocks has every sample once, reads few blocks at a time, and never changes."""
 
-from __future__ import annotations
-
 import itertools
 import tracemalloc
 from collections import Counter

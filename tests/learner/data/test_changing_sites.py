@@ -1,7 +1,5 @@
 """Sites are added, replaced and rolled back, and are judged by the samples that they train."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """A script's own loader is leased, and keeps the ways that the script has given it."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random

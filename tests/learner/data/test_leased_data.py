@@ -1,7 +1,5 @@
 """Leased data at the learner: handing out, counting and losing samples."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import threading

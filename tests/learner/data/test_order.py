@@ -1,7 +1,5 @@
 """Shuffled orders need little memory, and are those that earlier releases use."""
 
-from __future__ import annotations
-
 import tracemalloc
 
 import numpy as np

@@ -1,7 +1,5 @@
 """The same samples continue, other samples begin anew, and all else continues by count."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import random

@@ -1,7 +1,5 @@
 """What a step consumes from a loader's workers does not depend on when those workers run."""
 
-from __future__ import annotations
-
 import itertools
 import multiprocessing
 

@@ -1,7 +1,5 @@
 """The start-up file of the launcher's option, with stand-ins for the trainers' libraries."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A plain loop trains through the adapter on which the trainer integrations are built."""
 
-from __future__ import annotations
-
 from unittest import mock
 
 import pytest

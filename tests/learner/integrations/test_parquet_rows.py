@@ -1,7 +1,5 @@
 """examples/parquet_rows.py feeds a shuffle by blocks from a bounded cache that workers share."""
 
-from __future__ import annotations
-
 import datetime
 import itertools
 import pickle

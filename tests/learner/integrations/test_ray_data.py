@@ -1,7 +1,5 @@
 """`ShardedDataset` over an imitation of Ray Data. tests/trainers/test_ray.py has the real one."""
 
-from __future__ import annotations
-
 from itertools import islice
 from types import SimpleNamespace
 

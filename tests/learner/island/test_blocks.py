@@ -1,7 +1,5 @@
 """Blocks travel between any boxes and any ranges. Threads stand for the ranks."""
 
-from __future__ import annotations
-
 import itertools
 import queue
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """Islands of four gloo ranks, against a plain model. With torchrun: `make proof-islands`."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Islands whose ranks carry their own ranges, against a single process in the same run."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """A rank's bookkeeping grows with the ranks plus the tensors, and not with their product."""
 
-from __future__ import annotations
-
 import cProfile
 import inspect
 import json

@@ -1,7 +1,5 @@
 """Each rank of an island gets its own optimizer state back, from a file or from a peer."""
 
-from __future__ import annotations
-
 import pytest
 
 from learner_client import load_training_state

@@ -1,7 +1,5 @@
 """``diloco-learner train`` runs a user's command, and the evaluator exports its model."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

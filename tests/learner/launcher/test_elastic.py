@@ -1,7 +1,5 @@
 """``min_nodes`` configures torchrun, and decides when a node starts it again."""
 
-from __future__ import annotations
-
 import pytest
 from torch.distributed.run import config_from_args, parse_args
 

@@ -1,7 +1,5 @@
 """An island of real nodes trains on without a lost one, and takes it back."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

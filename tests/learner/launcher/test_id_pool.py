@@ -1,7 +1,5 @@
 """Containers that are started alike take over the ids of the ones that they replace."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Iterator

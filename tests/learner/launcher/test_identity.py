@@ -1,7 +1,5 @@
 """Which learner a process is: given, kept, or new."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from pathlib import Path

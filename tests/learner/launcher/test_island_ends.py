@@ -1,7 +1,5 @@
 """An island of two real pods ends as one, and correct scripts finish their work."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shlex

@@ -1,7 +1,5 @@
 """The launchers of an island agree on its outcome. Sockets stand in for their ranks."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import math

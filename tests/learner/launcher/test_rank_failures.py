@@ -1,7 +1,5 @@
 """Only the pod in which an island's failure began ends with a code that its Job counts."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shlex

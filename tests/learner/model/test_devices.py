@@ -1,7 +1,5 @@
 """The learner's GPU path, as far as the meta device can show it. See also ``tests/gpu``."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch import nn

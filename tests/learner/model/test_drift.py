@@ -1,7 +1,5 @@
 """Buffers that drift apart are found, and those of a correct run are not."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch import nn

@@ -1,7 +1,5 @@
 """An export has the names and values of ``state_dict()``, whatever its hooks do to them."""
 
-from __future__ import annotations
-
 import json
 import time
 

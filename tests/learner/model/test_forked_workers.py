@@ -1,7 +1,5 @@
 """A loader's workers give up the learner's buffers, and no fork loses anything that it may read."""
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import sys

@@ -1,7 +1,5 @@
 """What an optimizer learns in its groups travels with its state; the script's options do not."""
 
-from __future__ import annotations
-
 import math
 from functools import partial
 

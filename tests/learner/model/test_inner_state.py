@@ -1,7 +1,5 @@
 """Inner state by name: captured, moved and restored, or refused as a whole."""
 
-from __future__ import annotations
-
 import pytest
 import safetensors.torch
 import torch

@@ -46,6 +46,5 @@ def test_muon_counts_if_it_trains_most_matrices(name):
     assert uses_muon(build()) == expected
 
 
-@pytest.mark.skipif(not hasattr(torch.optim, "Muon"), reason="PyTorch has Muon from 2.9 on")
 def test_pytorchs_muon_is_recognized():
     assert uses_muon([torch.optim.Muon(matrices(2))])

@@ -1,7 +1,5 @@
 """Every optimizer of ``torch.optim`` and the usual wrappers can be hooked, moved and repaired."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch import nn, optim

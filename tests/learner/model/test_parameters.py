@@ -1,7 +1,5 @@
 """``ModuleParameters`` on odd models, through every strategy of layout."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from hypothesis import given

@@ -1,7 +1,5 @@
 """Views of placed parameters, in one process."""
 
-from __future__ import annotations
-
 import math
 import random
 

@@ -1,7 +1,5 @@
 """An export takes only known files of a bounded size from the run's description."""
 
-from __future__ import annotations
-
 import base64
 import random
 import time

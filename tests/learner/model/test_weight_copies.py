@@ -1,7 +1,5 @@
 """Updates reach the optimizer's own copies of the weights; a loop that undoes them is stopped."""
 
-from __future__ import annotations
-
 import contextlib
 
 import pytest

@@ -1,7 +1,5 @@
 """A `ModuleParameters` behind a script's own ``Parameters`` keeps its updates and its checks."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

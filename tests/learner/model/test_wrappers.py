@@ -1,7 +1,5 @@
 """A trainer's wrapper does not rename a model, and names that have its prefix are still read."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """A failed learner's last output reaches the status, without secrets and as plain text."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import os

@@ -1,7 +1,5 @@
 """The error of a join that times out names its cause, wherever the last attempt had got to."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 from decoupled_diloco.errors import Reason

@@ -1,7 +1,5 @@
 """A learner's Prometheus metrics agree with its status."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import logging

@@ -1,7 +1,5 @@
 """``diloco export`` and ``load_published`` give what learners hold, from every kind of source."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import errno

@@ -1,7 +1,5 @@
 """A learner says whether it ends with the run's model, and ``diloco run`` has the last word."""
 
-from __future__ import annotations
-
 import os
 import time
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """A script on a thread of another program, such as a Ray worker, stops without its process."""
 
-from __future__ import annotations
-
 import copy
 import threading
 from unittest import mock

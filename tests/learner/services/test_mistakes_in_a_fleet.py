@@ -1,7 +1,5 @@
 """Real learners and the real synchronizer: each mistake gets its warning, a correct loop none."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

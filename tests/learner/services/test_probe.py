@@ -1,7 +1,5 @@
 """The probe sees a loop's batches and learning rate, and disturbs neither model nor compiler."""
 
-from __future__ import annotations
-
 import copy
 import dataclasses
 import pickle

@@ -1,7 +1,5 @@
 """Every supported scheduler goes forward and back with the run, in a script and in a trainer."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch.optim import lr_scheduler as lr

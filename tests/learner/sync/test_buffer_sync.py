@@ -1,7 +1,5 @@
 """Persistent buffers reach joiners, the end of a run and exports, through a real synchronizer."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import math

@@ -1,7 +1,5 @@
 """A joining learner downloads only what it lacks. island/test_parallelism.py has the islands."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

@@ -1,7 +1,5 @@
 """An update in a packed codec uses zstd only on links where that saves time."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

@@ -1,7 +1,5 @@
 """Joining, being cut off, coming back, being fenced, ending."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 

@@ -1,7 +1,5 @@
 """The copies, bases and updates in the exchange, tested without threads."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from types import SimpleNamespace
 

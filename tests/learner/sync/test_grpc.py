@@ -1,7 +1,5 @@
 """The same over real gRPC on the loopback interface."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch import nn

@@ -1,7 +1,5 @@
 """The join's timeout runs only while nothing new arrives."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random

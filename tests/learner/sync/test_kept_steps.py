@@ -1,7 +1,5 @@
 """Which steps an update keeps, against a scripted synchronizer."""
 
-from __future__ import annotations
-
 import contextlib
 
 import pytest

@@ -1,7 +1,5 @@
 """The main stream of a recovery in lanes, between two single processes."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

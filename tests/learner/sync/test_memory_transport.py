@@ -1,7 +1,5 @@
 """The in-memory twin behaves as gRPC does, seen from either side."""
 
-from __future__ import annotations
-
 import asyncio
 
 import grpc

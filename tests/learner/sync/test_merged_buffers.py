@@ -1,7 +1,5 @@
 """State that is learned without gradients is merged by type or on request, and else warned of."""
 
-from __future__ import annotations
-
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor

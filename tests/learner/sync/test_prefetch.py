@@ -1,7 +1,5 @@
 """The next update is fetched from the shards while the current one is handled."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import aclosing
 

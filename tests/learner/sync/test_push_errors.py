@@ -1,7 +1,5 @@
 """A learner names the cause when its pushes fail while its other calls work, as behind a proxy."""
 
-from __future__ import annotations
-
 import pytest
 
 from benchmarks.harness.polling import until

@@ -1,7 +1,5 @@
 """How the response to one push affects the next."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

@@ -1,7 +1,5 @@
 """Pushes and updates against a scripted synchronizer, in real messages."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """A quarantined learner keeps training, logs it once and shows it in its status."""
 
-from __future__ import annotations
-
 import logging
 import re
 

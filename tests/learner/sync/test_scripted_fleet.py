@@ -1,7 +1,5 @@
 """A whole fleet in one event loop, with the synchronizer that ships: the same every time."""
 
-from __future__ import annotations
-
 import contextlib
 
 import pytest

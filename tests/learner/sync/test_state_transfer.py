@@ -1,7 +1,5 @@
 """Sending inner state from its tensors, and receiving it into new ones."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import json

@@ -1,7 +1,5 @@
 """Nothing that comes down the watch stream is trusted."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from hypothesis import given

@@ -1,7 +1,5 @@
 """A learner's pushes take turns on its link, and none holds the others back without progress."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

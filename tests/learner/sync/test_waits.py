@@ -1,7 +1,5 @@
 """A waiting learner reports why, and `wait_synced` returns whether it has caught up."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import sys

@@ -1,7 +1,5 @@
 """The corpus: writing once, opening with verification."""
 
-from __future__ import annotations
-
 import errno
 import json
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Worker processes prepare the same corpus as one process, and end with their parent."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Batches of a shard: disjoint, covering, resumable."""
 
-from __future__ import annotations
-
 from collections import Counter
 from pathlib import Path
 from typing import Any

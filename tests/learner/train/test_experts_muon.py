@@ -22,7 +22,6 @@ CONFIG = preset_config("moe-micro", vocab_size=256, sequence_length=8)
 TOKENS = torch.randint(256, (4, 9), generator=torch.Generator().manual_seed(0))
 BATCH = TOKENS[:, :-1], TOKENS[:, 1:]
 MUON = TrainSettings(inner_optimizer="muon", gradient_clip=0.0, load_balancing_weight=0.0)
-needs_muon = pytest.mark.skipif(not hasattr(torch.optim, "Muon"), reason="PyTorch before 2.9")
 
 
 @pytest.fixture
@@ -99,7 +98,6 @@ def test_experts_are_exported_as_mixtral(tmp_path):
     assert "model.layers.1.block_sparse_moe.experts.3.w2.weight" in model.state_dict()
 
 
-@needs_muon
 def test_muon_is_pytorchs_with_adamw_for_embedding_routers_and_norms():
     plain = build_model(CONFIG, 0)
 
@@ -120,7 +118,6 @@ def test_muon_is_pytorchs_with_adamw_for_embedding_routers_and_norms():
     assert all(map(torch.equal, trained(MUON, 3)[0].parameters(), plain.parameters()))
 
 
-@needs_muon
 def test_a_peer_resumes_from_muons_state_bit_for_bit():
     donor, peer = trained(MUON, 2)[:2], trained(MUON, 0)[:2]
     peer[0].load_state_dict(donor[0].state_dict())
@@ -128,9 +125,3 @@ def test_a_peer_resumes_from_muons_state_bit_for_bit():
     for each in (donor, peer):
         inner_step(*each, BATCH, 0.01, MUON)
     assert all(map(torch.equal, donor[0].parameters(), peer[0].parameters()))
-
-
-def test_a_pytorch_without_muon_is_named(monkeypatch):
-    monkeypatch.delattr(torch.optim, "Muon", raising=False)
-    with pytest.raises(UsageError, match=r"install 2\.9"):
-        trained(MUON, 0)

@@ -1,7 +1,5 @@
 """An indexed corpus is prepared in resumable parts, and trained on where its shards lie."""
 
-from __future__ import annotations
-
 import collections
 import gzip
 import threading

@@ -1,7 +1,5 @@
 """The transformer, its evaluation, export and sampling."""
 
-from __future__ import annotations
-
 import json
 import math
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Training settings, presets, learning-rate schedule, optimizer, device."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import math

@@ -1,7 +1,5 @@
 """Every format of training data gives the same corpus, and nothing is skipped silently."""
 
-from __future__ import annotations
-
 import bz2
 import functools
 import gzip

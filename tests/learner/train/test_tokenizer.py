@@ -1,7 +1,5 @@
 """Tokenizers: where they come from, how they separate documents, and the files they save."""
 
-from __future__ import annotations
-
 import json
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A tracker that cannot be had is refused with the remedy; those that can are in tests/extras."""
 
-from __future__ import annotations
-
 import sys
 
 import pytest

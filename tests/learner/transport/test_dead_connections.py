@@ -1,7 +1,5 @@
 """Keepalive notices a dead path behind a TCP proxy, and spares a link that is only saturated."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

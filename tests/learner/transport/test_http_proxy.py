@@ -1,7 +1,5 @@
 """A learner whose only way out is an HTTP proxy, here a real Tinyproxy."""
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 import socket

@@ -1,7 +1,5 @@
 """Several synchronizers: learners go to the one that leads, and stay where that is."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

@@ -1,7 +1,5 @@
 """Several synchronizers over real gRPC: a leader that dies, freezes or hands over."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

@@ -1,7 +1,5 @@
 """A learner behind a real nginx: its defaults are explained, and the documented settings work."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

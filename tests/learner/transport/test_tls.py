@@ -1,7 +1,5 @@
 """A learner and its synchronizer over TLS, with real certificates on the loopback interface."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

@@ -1,7 +1,5 @@
 """The blockwise codecs against a reference that takes one element at a time."""
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Payloads arrive whole, in order and as claimed, or are refused with the reason."""
 
-from __future__ import annotations
-
 import hashlib
 import tracemalloc
 

@@ -1,7 +1,5 @@
 """Codecs give back what they promise, bit for bit, and refuse anything that is not theirs."""
 
-from __future__ import annotations
-
 import hashlib
 import random
 import struct

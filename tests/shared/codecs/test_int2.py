@@ -1,7 +1,5 @@
 """int2 takes about two bits per element whatever their distribution, and bounds their error."""
 
-from __future__ import annotations
-
 import hashlib
 import math
 

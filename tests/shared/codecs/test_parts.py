@@ -1,7 +1,5 @@
 """A payload does not depend on the parts in which it was encoded."""
 
-from __future__ import annotations
-
 import itertools
 
 import numpy as np

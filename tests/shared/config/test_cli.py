@@ -1,7 +1,5 @@
 """The edge of a command: options made from settings, one line and one exit code per failure."""
 
-from __future__ import annotations
-
 import errno
 
 import click

@@ -1,7 +1,5 @@
 """Settings: precedence, origins, and one clear refusal for each way to get them wrong."""
 
-from __future__ import annotations
-
 import dataclasses
 import math
 import tomllib

@@ -1,7 +1,5 @@
 """``--help`` lists options by group."""
 
-from __future__ import annotations
-
 import click
 from click.testing import CliRunner
 

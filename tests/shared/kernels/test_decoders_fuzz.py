@@ -1,7 +1,5 @@
 """Seeded fuzzing of everything that passes bytes from a peer or a disk to the kernels."""
 
-from __future__ import annotations
-
 import io
 import json
 import random

@@ -1,7 +1,5 @@
 """The kernels are compiled before they are needed, release the GIL, and survive a fork."""
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """The compiled loops give the bits of plain formulas, and invalid arguments never reach them."""
 
-from __future__ import annotations
-
 import ctypes
 import itertools
 import mmap

@@ -1,7 +1,5 @@
 """The cache of machine code is found, refilled or done without, and suits every processor."""
 
-from __future__ import annotations
-
 import itertools
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Sums and norms over several slabs, with any number of threads."""
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

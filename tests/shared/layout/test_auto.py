@@ -1,7 +1,5 @@
 """``strategy = auto`` cuts tensors only where whole ones give too large or too few fragments."""
 
-from __future__ import annotations
-
 import pytest
 
 from decoupled_diloco.layout import Role, Strategy, layout_in

@@ -1,7 +1,5 @@
 """The layout puts every element into exactly one fragment, the same way in every process."""
 
-from __future__ import annotations
-
 import itertools
 import random
 import subprocess

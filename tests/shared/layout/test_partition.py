@@ -1,7 +1,5 @@
 """Cutting and sharing against a reference that walks every granule."""
 
-from __future__ import annotations
-
 from fractions import Fraction
 
 from hypothesis import given

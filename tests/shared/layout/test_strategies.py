@@ -1,7 +1,5 @@
 """Each strategy of the layout shares the tensors out as it says."""
 
-from __future__ import annotations
-
 import itertools
 from fractions import Fraction
 

@@ -1,7 +1,5 @@
 """Published copy, residual and momentum of a fragment, and the update that moves them."""
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

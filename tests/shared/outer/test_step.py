@@ -1,7 +1,5 @@
 """The outer optimizer against torch.optim.SGD and against the formula."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

@@ -1,7 +1,5 @@
 """Addresses, options that both ends agree on, and errors that travel unchanged."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import platform

@@ -1,7 +1,5 @@
 """A connection error never keeps a reference to the failed call."""
 
-from __future__ import annotations
-
 import gc
 import weakref
 from collections.abc import Iterator

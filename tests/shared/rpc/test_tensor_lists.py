@@ -1,7 +1,5 @@
 """Lists of tensors fit into one message up to their limits, and unpacking them is bounded."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

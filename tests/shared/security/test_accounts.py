@@ -1,7 +1,5 @@
 """The kernel tells a server which account a connection on loopback comes from."""
 
-from __future__ import annotations
-
 import os
 import socket
 import struct

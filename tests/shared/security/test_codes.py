@@ -1,7 +1,5 @@
 """The text of a code: what survives pasting, and what is refused."""
 
-from __future__ import annotations
-
 import math
 import shlex
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """Watched files are reloaded on change and tolerate invalid replacements."""
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Callable, Sequence

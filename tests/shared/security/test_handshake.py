@@ -1,7 +1,5 @@
 """Connection diagnosis never prompts, blocks indefinitely or leaks."""
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import select

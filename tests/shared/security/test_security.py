@@ -1,7 +1,5 @@
 """TLS over real gRPC: identification, rotation, and validation at startup."""
 
-from __future__ import annotations
-
 import base64
 import logging
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The synchronizer's mean of merged buffers equals PyTorch's, and leaves all others alone."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

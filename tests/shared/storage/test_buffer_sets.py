@@ -1,7 +1,5 @@
 """Without torch, the synchronizer finds NaN and infinity in buffers where torch finds them."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import safetensors.torch

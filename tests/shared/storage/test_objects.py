@@ -1,7 +1,5 @@
 """URLs of object storage, and reading and writing through fsspec."""
 
-from __future__ import annotations
-
 import os
 import socket
 import subprocess

@@ -1,7 +1,5 @@
 """The S3 client against a stand-in server on loopback that fails or stays silent."""
 
-from __future__ import annotations
-
 import base64
 import gc
 import hashlib

@@ -1,7 +1,5 @@
 """A staged object stays invisible until its commit, whether or not its client can defer one."""
 
-from __future__ import annotations
-
 import pytest
 from fsspec.spec import AbstractBufferedFile, AbstractFileSystem
 

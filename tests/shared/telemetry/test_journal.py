@@ -1,7 +1,5 @@
 """The journal loses lines rather than training, and logs the loss."""
 
-from __future__ import annotations
-
 import json
 import logging
 import os

@@ -1,7 +1,5 @@
 """Logs: one event per line, facts as fields, a reason once per change."""
 
-from __future__ import annotations
-
 import io
 import json
 import logging

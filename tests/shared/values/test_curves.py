@@ -1,7 +1,5 @@
 """Curves stay bounded, keep their ends, and survive their file."""
 
-from __future__ import annotations
-
 import math
 from functools import reduce
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The digests of published copies, which stores keep and peers compare."""
 
-from __future__ import annotations
-
 import hashlib
 
 import pytest

@@ -1,7 +1,5 @@
 """Runs fault simulations: ``python -m tests.simulation.harness [OPTIONS] SEED [SEED ...]``."""
 
-from __future__ import annotations
-
 from typing import get_args
 
 import click

@@ -8,8 +8,6 @@ The seed adds variants: the standby keeps running and is only cut off, the leade
 a moment, or the learners die too, so that none of them can tell a stale leader of a later term.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable

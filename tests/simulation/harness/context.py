@@ -1,7 +1,5 @@
 """The context that a servicer gets when it is called without gRPC."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import NoReturn
 

@@ -1,7 +1,5 @@
 """The liveness and end-state checks that apply once all faults have stopped."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The environment that simulated synchronizers and learners share, with its observers."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Callable

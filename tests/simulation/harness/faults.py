@@ -4,8 +4,6 @@ At named fault points, synchronizers are killed or frozen, or their disks fill. 
 happen at a drawn time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

@@ -1,7 +1,5 @@
 """The processes of one simulation: synchronizers, a lease store, relays and learners."""
 
-from __future__ import annotations
-
 import itertools
 import random
 from collections import Counter

@@ -1,7 +1,5 @@
 """A simulated learner: the shipped `Learner` and gRPC transport around a tiny flat model."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
@@ -312,7 +310,7 @@ class _Transport(GrpcTransport):
 
     def report(
         self, requests: AsyncIterator[pb.ReportRequest]
-    ) -> AsyncGenerator[pb.ReportResponse, None]:
+    ) -> AsyncGenerator[pb.ReportResponse]:
         responses = super().report(requests)
         return responses if self._learner.knows_shards else _without_shards(responses)
 
@@ -331,7 +329,7 @@ class _Transport(GrpcTransport):
                 environment.oracle.on_answered_as_accepted(header)
         return response
 
-    def watch(self, request: pb.WatchRequest) -> AsyncGenerator[pb.WatchResponse, None]:
+    def watch(self, request: pb.WatchRequest) -> AsyncGenerator[pb.WatchResponse]:
         if self._loop.is_alive:
             self._learner.check_watch(request)
         request.fetches_ranges &= self._learner.knows_shards
@@ -339,8 +337,8 @@ class _Transport(GrpcTransport):
 
 
 async def _without_shards(
-    responses: AsyncGenerator[pb.ReportResponse, None],
-) -> AsyncGenerator[pb.ReportResponse, None]:
+    responses: AsyncGenerator[pb.ReportResponse],
+) -> AsyncGenerator[pb.ReportResponse]:
     async with aclosing(responses):
         async for response in responses:
             if response.HasField("pull"):

@@ -5,8 +5,6 @@ and after later calls. With replicas, a call is answered as `RedisClient` answer
 replica holds its result.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection, Coroutine
 from types import MethodType

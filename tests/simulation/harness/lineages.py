@@ -1,7 +1,5 @@
 """Every round record that any store has persisted, with the record that each one follows."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import NamedTuple

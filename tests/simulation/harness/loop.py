@@ -5,8 +5,6 @@ alone. Freezing a process holds its callbacks back. Killing it holds them back f
 ``finally`` block runs, as after SIGKILL.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import heapq

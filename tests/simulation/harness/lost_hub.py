@@ -11,8 +11,6 @@ loses its data, the hub is partitioned again while links heal, learners change s
 operator gives up because the standby's disk is full.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter

@@ -1,14 +1,12 @@
 """The disk and the worker threads of a simulated server."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import random
 from collections import deque
 from collections.abc import Callable, Iterable
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.storage.range_files import RangeFile
@@ -19,8 +17,6 @@ from synchronizer_server.store.volume import Pause
 from tests.simulation.harness.environment import Environment
 from tests.simulation.harness.loop import Process, ProcessLoop, complete
 from tests.simulation.harness.memory_volume import MemoryVolume, os_error
-
-T = TypeVar("T")
 
 CHECKPOINT_EVERY: Final = (1, 2, 2, 3, 5)
 """Small, because a simulation merges each fragment only a few times."""
@@ -79,7 +75,7 @@ class Machine(Process):
         """Returns a worker thread of the current run, whose jobs wait for the disk."""
         return SimulatedRunner(self.loop, self.environment, is_instant=is_instant, machine=self)
 
-    def access_disk(self, name: str, access: Callable[[], T]) -> T:
+    def access_disk[T](self, name: str, access: Callable[[], T]) -> T:
         """Accesses the disk between the fault points ``name:before`` and ``name:after``.
 
         Raises:
@@ -238,7 +234,7 @@ class SimulatedRunner(Runner):
         self._is_instant = is_instant or environment.is_instant
         self._jobs: deque[tuple[asyncio.Future[Any], Callable[[], object]]] = deque()
 
-    def submit(self, job: Callable[[], T]) -> asyncio.Future[T]:
+    def submit[T](self, job: Callable[[], T]) -> asyncio.Future[T]:
         """See `Runner`."""
         future = self._loop.create_future()
         self._jobs.append((future, job))

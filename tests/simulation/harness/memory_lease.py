@@ -1,7 +1,5 @@
 """The leader lease in memory. It behaves as the Lua scripts do, which a test compares."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection
 from dataclasses import dataclass

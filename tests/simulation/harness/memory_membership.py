@@ -1,7 +1,5 @@
 """Membership in memory, which stands in for Redis."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field

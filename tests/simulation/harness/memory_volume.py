@@ -4,8 +4,6 @@ A file's contents are safe once the file is synced. A name, or its removal, is s
 is synced. Any other change may or may not survive, whatever the order in which they were made.
 """
 
-from __future__ import annotations
-
 import errno
 import io
 import os
@@ -250,7 +248,7 @@ class MemoryPath(PosixPath):
         assert mode == "rb", "files are written through their volume"
         return io.BytesIO(self.volume.read(self))
 
-    def iterdir(self) -> Generator[Self, None, None]:
+    def iterdir(self) -> Generator[Self]:
         """See `Path`."""
         return (self / name for name in self.volume.names(self))
 

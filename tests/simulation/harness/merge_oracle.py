@@ -1,7 +1,5 @@
 """Repeats the paper's merge and the flattening in fp64, independently of the shipped code."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """The links between simulated processes: latency, bandwidth, loss and partitions."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import random

@@ -1,7 +1,5 @@
 """The safety invariants. The oracle sees what all processes do and raises ``AssertionError``."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """Asynchronous replication between the nodes of the simulated Redis."""
 
-from __future__ import annotations
-
 import copy
 import dataclasses
 from collections.abc import Callable

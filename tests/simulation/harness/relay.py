@@ -1,7 +1,5 @@
 """A simulated relay: the shipped `Relay` and its service on the simulated network."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from decoupled_diloco.rpc.wire import incarnation_from

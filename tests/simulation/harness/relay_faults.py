@@ -1,7 +1,5 @@
 """Adds faults of relays, and of their peers at each point of a sum, to those of `Faults`."""
 
-from __future__ import annotations
-
 import functools
 import random
 from collections.abc import Callable, Sequence

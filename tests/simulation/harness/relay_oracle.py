@@ -1,7 +1,5 @@
 """The invariants of a site's sum. `merge_oracle` checks its values."""
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Sequence

@@ -12,8 +12,6 @@ A link that drops large packets blocks a call's direction for good at its first 
 long message. Other calls go on, because bulk data has connections of its own.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import math
@@ -22,7 +20,7 @@ from collections.abc import AsyncIterator, Callable, Generator, Iterable, Iterat
 from contextvars import ContextVar
 from dataclasses import dataclass
 from enum import Enum, auto
-from typing import Any, Final, Self, TypeVar, cast
+from typing import Any, Final, Self, cast
 
 import grpc
 import grpc.aio
@@ -34,8 +32,6 @@ from decoupled_diloco.v1.synchronizer_pb2 import PushRequest, WatchResponse
 from tests.simulation.harness.context import MemoryContext, Metadata
 from tests.simulation.harness.loop import Handle, ProcessLoop
 from tests.simulation.harness.network import Network
-
-M = TypeVar("M", bound=Message)
 
 CALLER: Final[ContextVar[ProcessLoop]] = ContextVar("caller")
 """Within a handler, the process run that made the call."""
@@ -487,7 +483,7 @@ class _Requests:
         return request
 
 
-async def stream_of(messages: Iterable[M]) -> AsyncIterator[M]:
+async def stream_of[M: Message](messages: Iterable[M]) -> AsyncIterator[M]:
     """Yields messages asynchronously."""
     for message in messages:
         yield message

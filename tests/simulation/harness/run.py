@@ -1,7 +1,5 @@
 """Runs the simulation of one seed: draws a fleet and its faults, then checks that it converges."""
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import logging

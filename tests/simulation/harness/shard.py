@@ -1,7 +1,5 @@
 """A simulated shard: the shipped `Shard` and its services on a simulated volume and network."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing
 from functools import partial
@@ -93,7 +91,7 @@ class _ObservedShard(Shard):
 
     async def control(
         self, first: pb.ControlRequest, requests: AsyncIterator[pb.ControlRequest]
-    ) -> AsyncGenerator[pb.ControlResponse, None]:
+    ) -> AsyncGenerator[pb.ControlResponse]:
         loads: dict[int, pb.LoadVersions] = {}
 
         async def observed() -> AsyncIterator[pb.ControlRequest]:

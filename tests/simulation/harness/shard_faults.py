@@ -1,7 +1,5 @@
 """Adds faults of shards, at each point of the two-phase commit, to those of `Faults`."""
 
-from __future__ import annotations
-
 import functools
 import random
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """The invariants of the two-phase commit, checked against the files on the shards' volumes."""
 
-from __future__ import annotations
-
 import io
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager

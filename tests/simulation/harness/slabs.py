@@ -1,7 +1,5 @@
 """Shrinks the slab, so that tiny fragments still span several shards."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from typing import Final

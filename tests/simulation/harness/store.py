@@ -1,7 +1,5 @@
 """A simulated synchronizer's store: the shipped `DiskStore` on a simulated disk."""
 
-from __future__ import annotations
-
 import json
 import random
 import weakref

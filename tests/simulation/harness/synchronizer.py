@@ -1,7 +1,5 @@
 """A simulated synchronizer: the shipped `Node` and services on a simulated disk and network."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from functools import partial

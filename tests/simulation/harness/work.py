@@ -7,8 +7,6 @@ and a push whose round was redone by a leader of which the learner has never hea
 lost a published round are not judged.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

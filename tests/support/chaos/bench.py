@@ -1,7 +1,5 @@
 """Fleets of sleeping processes and fake containers, for testing injectors."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -4,8 +4,6 @@ The bridge is in a private namespace that the calling thread enters. The machine
 untouched, and everything disappears with the processes.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import socket

@@ -1,7 +1,5 @@
 """A fake Kubernetes API, in this process or over HTTP for kubectl. Deleted pods return at once."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import ssl

@@ -1,7 +1,5 @@
 """A fake container engine with the SDK's interface, and its host."""
 
-from __future__ import annotations
-
 import io
 import json
 import signal

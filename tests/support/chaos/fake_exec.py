@@ -1,7 +1,5 @@
 """Responses of a fake cluster to exec requests."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """A fake fleet for conductor and runner tests. It recovers by itself after a few seconds."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, replace
 
 from decoupled_diloco.errors import DilocoError, Reason

@@ -4,8 +4,6 @@ kubectl opens an error stream and a data stream for each connection. Only the se
 which tells them apart without reading their headers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import struct
 import zlib

@@ -1,7 +1,5 @@
 """Runs scenarios on a fake fleet."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from diloco_fleet.chaos.conductor import Action, Begin, Conductor, Phase

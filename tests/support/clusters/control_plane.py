@@ -1,7 +1,5 @@
 """A Kubernetes control plane: etcd, the API server, the controller manager and the scheduler."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import json

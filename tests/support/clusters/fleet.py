@@ -1,7 +1,5 @@
 """Installs and observes a fleet on a local cluster."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections import defaultdict

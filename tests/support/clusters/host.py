@@ -1,7 +1,5 @@
 """The machine that holds the test clusters: its folders, commands and background processes."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import subprocess

@@ -4,8 +4,6 @@ Run as a module, it brings STORE up to date. A node starts with links into that 
 imports nothing, and all nodes share one copy of PyTorch in memory.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 import tempfile

@@ -1,7 +1,5 @@
 """A real cluster on this machine, with the services that a cloud would add to it."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A Kubernetes node: containerd, kubelet and kube-proxy in namespaces of their own."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Translates NetworkPolicies into nftables rules, as a cluster's network plug-in does."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from tests.deploy.k8s.cluster import Object

@@ -1,7 +1,5 @@
 """A real Prometheus in a cluster, configured from the chart's monitors as its operator would be."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import urllib.parse

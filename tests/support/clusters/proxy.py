@@ -1,7 +1,5 @@
 """Proxies in the tests' own network namespace, which know no name of a cluster."""
 
-from __future__ import annotations
-
 import contextlib
 import select
 import socket

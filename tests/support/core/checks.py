@@ -1,7 +1,5 @@
 """Safety invariants that the random simulation checks after every event."""
 
-from __future__ import annotations
-
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.versions import Incarnation, Version
 from synchronizer_server.core import effects as ef

@@ -1,7 +1,5 @@
 """Simple model learners for the random simulation. They train, copy, push and watch."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Drives a scripted core whose learners lease their data."""
 
-from __future__ import annotations
-
 from synchronizer_server.core import effects as ef
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.data.records import DataLease

@@ -1,7 +1,5 @@
 """Helpers for the data lease tests."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Data types of the core's random simulation: faults, model learners and staged pushes."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from decoupled_diloco.settings import RunSettings

@@ -1,7 +1,5 @@
 """Draws the fleets and faults of the core's random simulation."""
 
-from __future__ import annotations
-
 import dataclasses
 import os
 import random

@@ -1,10 +1,8 @@
 """Drives a `SynchronizerCore` step by step, for the unit tests and the golden traces."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Iterable
-from typing import Any, TypeVar
+from typing import Any
 
 from decoupled_diloco.errors import Reason
 from decoupled_diloco.settings import RunSettings
@@ -16,7 +14,6 @@ from synchronizer_server.core.synchronizer import SynchronizerCore
 from tests.support.run_settings import run_settings
 
 TOKENS = 64
-E = TypeVar("E")
 ACTIONS = ("push", "merge", "persist")
 
 
@@ -281,7 +278,7 @@ class Script:
         )
 
 
-def only(effects: Iterable[ef.Effect], kind: type[E]) -> list[E]:
+def only[E](effects: Iterable[ef.Effect], kind: type[E]) -> list[E]:
     """The effects of one kind."""
     return [e for e in effects if isinstance(e, kind)]
 

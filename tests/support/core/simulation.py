@@ -4,8 +4,6 @@ A learner's work is a set of numbered inner steps per fragment, so merging work 
 intersection of sets. The invariants are checked after every event.
 """
 
-from __future__ import annotations
-
 import heapq
 import random
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A core whose remote learners share one link, in virtual time."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import NamedTuple
 

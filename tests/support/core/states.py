@@ -1,7 +1,5 @@
 """Reads a scripted core's state, also in the forms in which it is stored and restored."""
 
-from __future__ import annotations
-
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.core.state import Restored
 from synchronizer_server.stats.totals import make_record

@@ -1,7 +1,5 @@
 """The kustomize manifests of release 0.8.0, and the documented move from them to the chart."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Renders the Helm chart in k8s/chart."""
 
-from __future__ import annotations
-
 import functools
 import json
 import os

@@ -1,7 +1,5 @@
 """Values of the Helm chart for the deployments that several tests render."""
 
-from __future__ import annotations
-
 COMMAND = {"command": ["python", "train.py"]}
 CERT_MANAGER = {"tls": {"mode": "cert-manager"}}
 PLAINTEXT = {"tls": {"mode": "none"}}

@@ -5,8 +5,6 @@ unless its command has one of the `FATES` as an argument, and a caretaker runs u
 the tag ``unpulled``.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import re

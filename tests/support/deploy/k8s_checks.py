@@ -1,7 +1,5 @@
 """Checks beyond the Kubernetes schemas. Each check yields descriptions of problems."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import Any

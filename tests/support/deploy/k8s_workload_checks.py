@@ -1,7 +1,5 @@
 """Checks that the chart's workloads can run on slow, small or strict clusters."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import PurePath
 

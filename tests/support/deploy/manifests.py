@@ -1,7 +1,5 @@
 """Kubernetes manifests as tests see them: resources, pods, containers, what selects what."""
 
-from __future__ import annotations
-
 import functools
 import json
 import re

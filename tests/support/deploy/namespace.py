@@ -1,7 +1,5 @@
 """A fake Kubernetes API over HTTPS that holds a rendered release, and enforces its Role."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import copy

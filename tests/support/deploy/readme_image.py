@@ -1,7 +1,5 @@
 """Builds a user's image as docs/launching.md describes it, with the README's train.py."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

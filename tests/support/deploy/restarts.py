@@ -1,7 +1,5 @@
 """Checks the files that a learner leaves after its container was restarted once."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from benchmarks.harness.journals import read_lines

@@ -1,7 +1,5 @@
 """Runs the `diloco` command in this process, and checks its result."""
 
-from __future__ import annotations
-
 import click
 from click.testing import CliRunner, Result
 

@@ -1,7 +1,5 @@
 """An admin service on loopback that gives fixed answers and records the requests."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from concurrent import futures
 from contextlib import contextmanager

@@ -9,8 +9,6 @@
     hit = faults.strike(fleet, dies)     # arms it, waits for it; returns its record
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A real fleet for tests: started by the command line, read through its files, killed by pid."""
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import functools

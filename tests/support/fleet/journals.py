@@ -1,7 +1,5 @@
 """Hand-made journals of a run, and the reports that are computed from them."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

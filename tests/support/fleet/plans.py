@@ -1,7 +1,5 @@
 """Resolves the settings of `diloco run`, and reads back those that it plans for each process."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

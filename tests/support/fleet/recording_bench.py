@@ -1,7 +1,5 @@
 """A synchronizer that records a tape, and three small learners, all in one event loop."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 from collections import defaultdict

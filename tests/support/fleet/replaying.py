@@ -1,7 +1,5 @@
 """Replays the tape of a fleet that a test has run anyhow."""
 
-from __future__ import annotations
-
 from click.testing import CliRunner
 
 from diloco_fleet.cli import diloco

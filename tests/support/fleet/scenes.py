@@ -1,7 +1,5 @@
 """A hand-made status, and the text that the live view draws for it."""
 
-from __future__ import annotations
-
 import io
 
 from rich.console import Console

@@ -1,7 +1,5 @@
 """A real fleet of light learners, in which both shards of the leader take part in every round."""
 
-from __future__ import annotations
-
 import sys
 from collections import Counter
 from collections.abc import Callable

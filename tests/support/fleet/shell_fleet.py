@@ -1,7 +1,5 @@
 """The real supervisor, with shell scripts in place of a fleet's processes."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Callable, Mapping
@@ -126,6 +124,6 @@ def once(condition: Callable[[], bool]) -> Callable[[], bool]:
 def gone(pid: int) -> bool:
     try:
         state = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return True
     return state == "Z"

@@ -5,8 +5,6 @@
 It saves its final weights as KIND-RANK.safetensors.
 """
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A real fleet for tests, however it was started: read through its files, signalled by pid."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal
@@ -9,7 +7,7 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from redis import Redis
 from redis.exceptions import ConnectionError as RedisGone
@@ -21,8 +19,6 @@ from decoupled_diloco.rpc.plain import to_plain
 from diloco_fleet.admin.status import LEADING, StatusClient, find_leader
 from diloco_fleet.report.records import RunMetrics, read_metrics
 from diloco_fleet.run_files import FleetFile, RunFiles, read_fleet
-
-T = TypeVar("T")
 
 
 class FleetView(ABC):
@@ -41,7 +37,7 @@ class FleetView(ABC):
     def ended(self) -> str:
         """Why nothing more will happen; empty while the fleet is at work."""
 
-    def wait_until(self, condition: Callable[[], T], what: str) -> T:
+    def wait_until[T](self, condition: Callable[[], T], what: str) -> T:
         """Waits for a condition; fails at once where the fleet has ended."""
         return wait_for(condition, what, ended=self.ended)
 

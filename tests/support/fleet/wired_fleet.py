@@ -4,8 +4,6 @@ The processes are those that ``diloco run`` would start, with the addresses of l
 another's; the supervisor runs in a thread of the test.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Mapping
 from pathlib import Path

@@ -7,8 +7,6 @@ orphan as a Linux subreaper. Signals, exit codes, sessions and pipes therefore n
 All forks of one server share its hash seed and its ``/proc/PID/environ``.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import json

@@ -1,7 +1,5 @@
 """Runs a Python command line in a forked process as a new interpreter would."""
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import ctypes

@@ -1,7 +1,5 @@
 """The pytest plugin that decides for which tests programs are forked."""
 
-from __future__ import annotations
-
 import sys
 
 import pytest

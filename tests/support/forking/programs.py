@@ -1,7 +1,5 @@
 """Decides which commands may be forked from a preloaded interpreter."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

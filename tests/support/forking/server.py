@@ -4,8 +4,6 @@ A server for this checkout also imports the project, as far as its requests need
 releases have another server, and import the project from their own ``PYTHONPATH``.
 """
 
-from __future__ import annotations
-
 import atexit
 import ctypes
 import fcntl

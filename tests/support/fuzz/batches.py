@@ -1,7 +1,5 @@
 """Sends batches of mutated messages to one test fleet, and checks the outcome."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Callable

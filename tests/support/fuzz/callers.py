@@ -1,7 +1,5 @@
 """The identities that calls are made under: anonymous, or a right or wrong certificate."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 from dataclasses import dataclass

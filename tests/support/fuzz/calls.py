@@ -1,12 +1,10 @@
 """Makes calls with raw bytes and classifies their outcomes."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
 from dataclasses import dataclass
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import grpc.aio
 from google.protobuf.descriptor import MethodDescriptor
@@ -14,8 +12,6 @@ from google.protobuf.descriptor import MethodDescriptor
 from decoupled_diloco.rpc.channel import error_from_rpc
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from tests.support.fuzz.mutate import decoded
-
-T = TypeVar("T")
 
 TICKS: Final = 40
 TICK_S: Final = 0.5
@@ -124,7 +120,7 @@ async def _talk(
         call.cancel()
 
 
-async def patiently(work: Coroutine[Any, Any, T]) -> T:
+async def patiently[T](work: Coroutine[Any, Any, T]) -> T:
     """Waits for something; raises TimeoutError where it does not come."""
     task = asyncio.ensure_future(work)
     try:

@@ -1,7 +1,5 @@
 """A leading synchronizer on loopback, with learners whose round is half done."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

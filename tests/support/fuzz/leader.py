@@ -1,7 +1,5 @@
 """The synchronizer under test, in this process or in a separate one."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ctypes

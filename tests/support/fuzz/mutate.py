@@ -1,7 +1,5 @@
 """Mutates valid messages field by field, using their descriptors, or byte by byte."""
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Callable, Iterator, Sequence

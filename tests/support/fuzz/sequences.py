@@ -1,7 +1,5 @@
 """Builds a valid message sequence for each RPC, from the fleet's current state."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from typing import Final

@@ -4,8 +4,6 @@ A synchronizer may change anything in its shard. The shard must still answer or 
 message, store no damaged checkpoint, and keep nothing of a session that has ended.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

@@ -4,8 +4,6 @@ Strangers are pulled like any learner, but never complete a payload. No call may
 leader its shards, damage a store, or change a bit of the published model.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

@@ -1,7 +1,5 @@
 """A `Script` without a run, for tests of single checks."""
 
-from __future__ import annotations
-
 from unittest import mock
 
 from learner_client.data.position import DataPosition

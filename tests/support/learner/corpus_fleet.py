@@ -1,7 +1,5 @@
 """A fleet of the shipped trainer on an indexed corpus, started by hand."""
 
-from __future__ import annotations
-
 import sys
 import tempfile
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """Several synchronizers in memory, in virtual time, and a learner that knows their addresses."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from unittest.mock import Mock

@@ -1,7 +1,5 @@
 """Runs a test's own training steps against a leader in the same event loop."""
 
-from __future__ import annotations
-
 import asyncio
 
 from learner_client import Learner

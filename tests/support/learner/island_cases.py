@@ -1,7 +1,5 @@
 """The cases that the four ranks run in test_island.py. Every function runs on all ranks."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

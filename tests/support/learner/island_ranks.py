@@ -1,7 +1,5 @@
 """Processes that are the ranks of one gloo job, and run the functions that a test names."""
 
-from __future__ import annotations
-
 import gc
 import importlib
 import json

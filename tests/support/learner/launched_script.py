@@ -1,7 +1,5 @@
 """A script with checkpoints and a journal, which trains against a leader in the same event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

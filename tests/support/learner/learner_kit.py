@@ -1,7 +1,5 @@
 """A small model, an inner step that is exact, and a learner in the test's own event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

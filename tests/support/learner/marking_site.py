@@ -3,8 +3,6 @@
 Each fragment has one weight per sample, which only a step on that sample moves.
 """
 
-from __future__ import annotations
-
 import itertools
 import threading
 import time

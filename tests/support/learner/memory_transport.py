@@ -5,12 +5,10 @@ so a scripted fleet is deterministic. As over gRPC, an aborted call becomes an `
 then a ``DilocoError``.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine
-from typing import Any, Final, NoReturn, TypeVar
+from typing import Any, Final, NoReturn
 
 import grpc
 import grpc.aio
@@ -20,8 +18,6 @@ from decoupled_diloco.rpc.channel import error_from_rpc
 from decoupled_diloco.v1 import admin_pb2, buffers_pb2
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from tests.simulation.harness.context import AbortedError, MemoryContext, Metadata
-
-T = TypeVar("T")
 
 _MAX_WAITING: Final = 16
 """Messages that a stream buffers before its sender blocks."""
@@ -89,7 +85,7 @@ class InMemoryTransport:
 
     def report(
         self, requests: AsyncIterator[pb.ReportRequest]
-    ) -> AsyncGenerator[pb.ReportResponse, None]:
+    ) -> AsyncGenerator[pb.ReportResponse]:
         """See ``Transport``."""
         return self._stream(lambda context: self._service.Report(requests, context), requests)
 
@@ -97,11 +93,11 @@ class InMemoryTransport:
         """See ``Transport``."""
         return await self._unary(lambda context: self._service.Push(requests, context), requests)
 
-    def watch(self, request: pb.WatchRequest) -> AsyncGenerator[pb.WatchResponse, None]:
+    def watch(self, request: pb.WatchRequest) -> AsyncGenerator[pb.WatchResponse]:
         """See ``Transport``."""
         return self._stream(lambda context: self._service.Watch(request, context))
 
-    def fetch_range(self, request: pb.FetchRangeRequest) -> AsyncGenerator[pb.WatchResponse, None]:
+    def fetch_range(self, request: pb.FetchRangeRequest) -> AsyncGenerator[pb.WatchResponse]:
         """See ``Transport``."""
         return self._stream(lambda context: self._service.FetchRange(request, context))
 
@@ -125,7 +121,7 @@ class InMemoryTransport:
 
     def recover(
         self, requests: AsyncIterator[pb.RecoverRequest]
-    ) -> AsyncGenerator[pb.RecoverResponse, None]:
+    ) -> AsyncGenerator[pb.RecoverResponse]:
         """See ``Transport``."""
         return self._stream(lambda context: self._service.Recover(requests, context), requests)
 
@@ -143,7 +139,7 @@ class InMemoryTransport:
 
     def fetch_buffers(
         self, request: buffers_pb2.FetchBuffersRequest
-    ) -> AsyncGenerator[buffers_pb2.FetchBuffersResponse, None]:
+    ) -> AsyncGenerator[buffers_pb2.FetchBuffersResponse]:
         """See ``Transport``."""
         return self._stream(lambda context: self._service.FetchBuffers(request, context))
 
@@ -153,7 +149,7 @@ class InMemoryTransport:
             handler.cancel()
         await asyncio.gather(*self._handlers, return_exceptions=True)
 
-    async def _unary(
+    async def _unary[T](
         self,
         call: Callable[[CallContext], Coroutine[Any, Any, T]],
         requests: AsyncIterator[Any] | None = None,
@@ -168,11 +164,11 @@ class InMemoryTransport:
         _raise_outcome(handler, context)
         return handler.result()
 
-    async def _stream(
+    async def _stream[T](
         self,
         call: Callable[[CallContext], AsyncIterator[T]],
         requests: AsyncIterator[Any] | None = None,
-    ) -> AsyncGenerator[T, None]:
+    ) -> AsyncGenerator[T]:
         """Runs a handler in a task of its own; at most ``_MAX_WAITING`` responses wait."""
         context = CallContext()
         responses: asyncio.Queue[T | None] = asyncio.Queue(_MAX_WAITING)
@@ -195,7 +191,7 @@ class InMemoryTransport:
             await _end(handler, requests)
         _raise_outcome(handler, context)
 
-    def _start(self, handle: Coroutine[Any, Any, T], context: CallContext) -> asyncio.Task[T]:
+    def _start[T](self, handle: Coroutine[Any, Any, T], context: CallContext) -> asyncio.Task[T]:
         handler = asyncio.get_running_loop().create_task(handle)
         self._handlers.add(handler)
         handler.add_done_callback(self._handlers.discard)

@@ -1,7 +1,5 @@
 """Helpers for fleets whose learners and synchronizer all share one thread."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 

@@ -5,8 +5,6 @@ its log file and optionally the step at which it sends a signal to its process g
 ``START_METHOD`` says how its loaders start their workers.
 """
 
-from __future__ import annotations
-
 import copy
 import dataclasses
 import itertools

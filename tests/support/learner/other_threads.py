@@ -1,7 +1,5 @@
 """A script that notices whenever another thread than its own touches one of its objects."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 import time

@@ -1,7 +1,5 @@
 """One model with fragments of several slabs, in every parallelism, and what its ranks run."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import math

@@ -1,7 +1,5 @@
 """Writes small Parquet files with numbered rows."""
 
-from __future__ import annotations
-
 import itertools
 
 import pyarrow

@@ -1,7 +1,5 @@
 """Parallelisms over plain tensors, for four ranks: those with a placement, and some without."""
 
-from __future__ import annotations
-
 import functools
 import re
 

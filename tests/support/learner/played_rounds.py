@@ -1,7 +1,5 @@
 """Plays single rounds between a scripted synchronizer and a real learner."""
 
-from __future__ import annotations
-
 import torch
 
 from benchmarks.harness.polling import until

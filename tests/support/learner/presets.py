@@ -1,7 +1,5 @@
 """The shapes of the shipped trainer's presets, without a corpus."""
 
-from __future__ import annotations
-
 from dataclasses import asdict
 
 from learner_client.train.model_config import ModelConfig

@@ -1,7 +1,5 @@
 """Stores written without a fleet, and a real synchronizer in a thread of this process."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

@@ -1,7 +1,5 @@
 """A site that records the samples it trains on, and a hub that can be restored to a snapshot."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 

@@ -1,8 +1,6 @@
 """A small synchronizer that a test controls. It uses real messages and does not merge."""
 
 # ruff: noqa: N802 - method names are those of the protos
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import Counter

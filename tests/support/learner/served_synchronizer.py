@@ -1,7 +1,5 @@
 """A scripted synchronizer behind a real port of the loopback interface."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

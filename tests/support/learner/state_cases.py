@@ -1,7 +1,5 @@
 """Optimizers whose ranks keep different state, and the cases of island/test_state.py."""
 
-from __future__ import annotations
-
 import time
 import warnings
 from itertools import islice

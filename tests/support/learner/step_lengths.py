@@ -1,7 +1,5 @@
 """Compares the steps of a learner that has recovered with those of an undisturbed one."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

@@ -3,8 +3,6 @@
 An hour of heartbeats and back-offs passes at once, and the order of events is deterministic.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import gc
@@ -12,12 +10,10 @@ import logging
 import math
 import warnings
 from collections.abc import Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 from tests.simulation.harness.loop import Process, Scheduler
 from tests.simulation.harness.network import Network
-
-T = TypeVar("T")
 
 
 class InstantNetwork(Network):
@@ -38,7 +34,7 @@ class _Script(Process):
         self.is_settling = False
         self.start()
 
-    def run(self, main: Coroutine[Any, Any, T]) -> T:
+    def run[T](self, main: Coroutine[Any, Any, T]) -> T:
         scheduler, task = self.scheduler, self.loop.create_task(main)
         while not task.done():
             if not scheduler.run(math.inf, lambda: task.done() or self.is_settling):
@@ -57,7 +53,7 @@ async def settle() -> None:
     await script.settled.wait()
 
 
-def run_in_virtual_time(main: Coroutine[Any, Any, T]) -> T:
+def run_in_virtual_time[T](main: Coroutine[Any, Any, T]) -> T:
     """Runs a coroutine to its end, then unwinds every process that it has started."""
     script = _Script()
     level, was_collecting = logging.root.manager.disable, gc.isenabled()

@@ -4,8 +4,6 @@ Learners have real models and optimizers. Messages and jobs take no time, so sch
 decide all. The simulator's oracle checks every record, merge and publication.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

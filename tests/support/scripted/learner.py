@@ -1,7 +1,5 @@
 """One learner of a scripted fleet, and what the fleet is."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

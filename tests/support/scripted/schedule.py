@@ -1,7 +1,5 @@
 """The input and output of a scripted fleet: schedule and result, as plain data."""
 
-from __future__ import annotations
-
 import dataclasses
 import hashlib
 import json

@@ -1,19 +1,14 @@
 """The operator's actions that depend on how a fleet is deployed, and the commands that do not."""
 
-from __future__ import annotations
-
 import shutil
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
-from typing import TypeVar
 
 from benchmarks.harness.process import DILOCO, Process
 from decoupled_diloco.security.credentials import Security
 from tests.support.story import script
-
-T = TypeVar("T")
 
 SYNCHRONIZERS = ("synchronizer-0", "synchronizer-1")
 EVALUATE_EVERY = 20
@@ -57,7 +52,7 @@ class Deployment(ABC):
         self.diloco("certs", "fleet", *(f"--synchronizer={x}" for x in SYNCHRONIZERS), *hosts)
 
     @abstractmethod
-    def wait_until(self, condition: Callable[[], T | None], what: str) -> T:
+    def wait_until[T](self, condition: Callable[[], T | None], what: str) -> T:
         """Polls a condition, and fails once a process has failed."""
 
     @abstractmethod

@@ -1,7 +1,5 @@
 """A long run's events in a few minutes, and what must hold after them in any deployment."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections import Counter

@@ -1,7 +1,5 @@
 """Callers with known identities and no certificates: a channel's purpose names the caller."""
 
-from __future__ import annotations
-
 import copy
 import re
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Runs and snapshots from which a test can start a branch."""
 
-from __future__ import annotations
-
 import contextlib
 
 from decoupled_diloco.storage.run_identity import UID_KEY

@@ -1,7 +1,5 @@
 """Hand-made requests and streams for a leader on loopback."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """A round record with leases, drains and a restore, and a check that a record is refused."""
 
-from __future__ import annotations
-
 import pytest
 
 from decoupled_diloco.errors import DilocoError, Reason

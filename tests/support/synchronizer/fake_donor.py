@@ -1,7 +1,5 @@
 """Hand-made recipients and donors of inner state."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from unittest import mock

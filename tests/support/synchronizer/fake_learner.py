@@ -1,7 +1,5 @@
 """A synchronizer served on loopback in this process, and hand-made learners and watchers for it."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

@@ -1,7 +1,5 @@
 """A hand-made watcher that checks every update it gets."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

@@ -1,8 +1,6 @@
 """A servicer of a test behind a guard, over gRPC on loopback."""
 
 # ruff: noqa: N802 - method names are those of the protos
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import AsyncIterator

@@ -1,20 +1,15 @@
 """A runner without a thread."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
-from typing import TypeVar
 
 from synchronizer_server.runner import Runner, run_at_once
-
-T = TypeVar("T")
 
 
 class InlineRunner(Runner):
     """Runs every job immediately in the caller, which makes tests deterministic."""
 
-    def submit(self, job: Callable[[], T]) -> asyncio.Future[T]:
+    def submit[T](self, job: Callable[[], T]) -> asyncio.Future[T]:
         """Runs the job and returns a completed future."""
         return run_at_once(job)
 

@@ -1,7 +1,5 @@
 """A membership and lease store for tests, in memory or in a real Redis, with many clients."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import itertools

@@ -1,7 +1,5 @@
 """A connection to an in-memory lease store or membership that can be made to fail."""
 
-from __future__ import annotations
-
 from enum import Enum, auto
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Synchronizer nodes without ports that share one lease store."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

@@ -1,7 +1,5 @@
 """The ports of a synchronizer that has an authority, in the test's own process."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """The status page of an in-process synchronizer, and an HTTP client for it."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """Chooses a run's settings as a starting synchronizer does, from flags, a file and its store."""
 
-from __future__ import annotations
-
 from decoupled_diloco.config.loading import load_settings
 from decoupled_diloco.recipes import OF_RECIPES
 from decoupled_diloco.settings import RunSettings

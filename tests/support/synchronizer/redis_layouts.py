@@ -1,7 +1,5 @@
 """Real Redis servers on loopback in the layouts of a deployment: replicas, Sentinel and Cluster."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A real Redis server for tests: started on a free port, ended by its pid."""
 
-from __future__ import annotations
-
 import contextlib
 import importlib.util
 import os

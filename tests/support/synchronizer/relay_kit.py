@@ -1,7 +1,5 @@
 """A hub, the relays of one site and learners in lockstep, on loopback in this process."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator

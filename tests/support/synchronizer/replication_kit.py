@@ -1,7 +1,5 @@
 """A leader's lineage, a leader that serves it on loopback, and standbys, all in this process."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import copy

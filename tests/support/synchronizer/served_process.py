@@ -1,7 +1,5 @@
 """A synchronizer in a process of its own."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A synchronizer with shards on loopback in this process, and learners that train in lockstep."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator

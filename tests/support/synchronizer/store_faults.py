@@ -1,7 +1,5 @@
 """Faults for the tests of the store on disk: file operations that fail or are logged."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Iterator

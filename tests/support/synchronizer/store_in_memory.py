@@ -1,7 +1,5 @@
 """The shipped store on a volume in memory, for tests that are not about the disk."""
 
-from __future__ import annotations
-
 from functools import partial
 from pathlib import Path
 

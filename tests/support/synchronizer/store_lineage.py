@@ -1,7 +1,5 @@
 """A leader's lineage of records, and what a standby's store does with it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """A store that is opened again and again, as by a synchronizer that restarts."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A small scripted run for the tests of the stores: three fragments, rounds with known tensors."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """A lease store that leaves some calls unanswered, and a run with a short leader lease."""
 
-from __future__ import annotations
-
 from decoupled_diloco.errors import DilocoError, Reason
 from tests.simulation.harness.memory_lease import MemoryLease
 from tests.support.synchronizer.fake_learner import make_settings

@@ -1,7 +1,5 @@
 """Vectors that hand-made learners push."""
 
-from __future__ import annotations
-
 import torch
 
 

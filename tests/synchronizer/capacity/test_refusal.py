@@ -1,7 +1,5 @@
 """A synchronizer refuses a model that cannot fit, and no other."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

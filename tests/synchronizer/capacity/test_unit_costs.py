@@ -1,7 +1,5 @@
 """The unit costs agree with the recorded results of `make bench-cost` and `make bench-outer`."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from statistics import median

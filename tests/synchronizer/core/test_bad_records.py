@@ -1,7 +1,5 @@
 """Samples on which scripts keep raising are set aside, and no other failure causes that."""
 
-from __future__ import annotations
-
 import random
 from collections import deque
 from itertools import count

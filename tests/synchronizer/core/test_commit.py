@@ -1,7 +1,5 @@
 """Merging and committing: order of t, persist before publish, weights, measured H, the schedule."""
 
-from __future__ import annotations
-
 import pytest
 
 from synchronizer_server.core import effects as ef

@@ -1,7 +1,5 @@
 """A push's counters are clamped to its learner's reports; honest counters are never changed."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

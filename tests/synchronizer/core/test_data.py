@@ -1,7 +1,5 @@
 """Data leases in the core: keeping them, reclaiming them, and counting data as merged."""
 
-from __future__ import annotations
-
 import pytest
 
 from decoupled_diloco.values.versions import Incarnation

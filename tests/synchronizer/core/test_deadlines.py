@@ -1,7 +1,5 @@
 """Deadlines by progress: size alone makes no push late, and no learner holds a round for ever."""
 
-from __future__ import annotations
-
 import pytest
 
 from decoupled_diloco.errors import Reason

@@ -1,7 +1,5 @@
 """A drained learner is asked to leave until it does, across restarts and failovers."""
 
-from __future__ import annotations
-
 import dataclasses
 
 from decoupled_diloco.values.versions import Incarnation

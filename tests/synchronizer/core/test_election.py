@@ -1,7 +1,5 @@
 """Leader election: when a process acquires the lease, leads and steps down."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from itertools import product
 

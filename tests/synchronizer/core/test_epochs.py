@@ -1,7 +1,5 @@
 """Shards are uneven if one repeats while another is far behind in its first pass."""
 
-from __future__ import annotations
-
 import pytest
 
 from synchronizer_server.core.health.batches import EpochJudge, ShardUse

@@ -1,7 +1,5 @@
 """How a new leader treats the learners of the previous leader."""
 
-from __future__ import annotations
-
 import dataclasses
 
 import pytest

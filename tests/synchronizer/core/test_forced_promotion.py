@@ -1,7 +1,5 @@
 """Forced promotion: when it is allowed, how long it holds, and when it ends."""
 
-from __future__ import annotations
-
 import pytest
 
 from decoupled_diloco.errors import Reason

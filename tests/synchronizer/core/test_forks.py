@@ -1,7 +1,5 @@
 """Two records show how many rounds one of them has that the other lacks."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """When a leader counts as stalled, and when its standby offers to replace it."""
 
-from __future__ import annotations
-
 import pytest
 
 from synchronizer_server.core import events as ev

@@ -1,7 +1,5 @@
 """Checks data leases against a simple model of which samples are held and merged."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """Learners get data even if nothing is merged, and after a snapshot restore."""
 
-from __future__ import annotations
-
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core.coverage import Coverage
 from synchronizer_server.core.data.leases import (

@@ -1,7 +1,5 @@
 """Claims among thousands of leases use binary search instead of a linear scan."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

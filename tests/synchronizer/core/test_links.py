@@ -1,7 +1,5 @@
 """A slow link does not set the pace while the others form a quorum, and still contributes."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

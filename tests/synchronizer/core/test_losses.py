@@ -1,7 +1,5 @@
 """The loss judge convicts a learner that goes wrong alone, and no learner of a healthy fleet."""
 
-from __future__ import annotations
-
 import math
 import random
 from collections import defaultdict

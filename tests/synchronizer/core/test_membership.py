@@ -1,7 +1,5 @@
 """Membership: incarnations, streams, timeouts, seeding, shards, drains and restarts."""
 
-from __future__ import annotations
-
 import pytest
 
 from decoupled_diloco.errors import Reason

@@ -1,7 +1,5 @@
 """The judges of batches and learning rates find each mistake, and pass its correct relatives."""
 
-from __future__ import annotations
-
 import math
 import random
 

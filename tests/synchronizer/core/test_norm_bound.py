@@ -1,7 +1,5 @@
 """The norm bound on outer gradients: what it refuses, and how learners can move it."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

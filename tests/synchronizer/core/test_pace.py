@@ -1,7 +1,5 @@
 """Pace of the fleet: Eq. 3 with its floor, opening interval, limits of a push, step times."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

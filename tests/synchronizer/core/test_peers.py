@@ -1,7 +1,5 @@
 """The peer judge names a learner that differs, and finds it harmful only if it learns nothing."""
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Pushes: which are accepted, dropped or refused, and why."""
 
-from __future__ import annotations
-
 import pytest
 
 from decoupled_diloco.errors import Reason

@@ -1,7 +1,5 @@
 """Quarantine: a learner whose pushes keep failing is excluded for a while, then probed."""
 
-from __future__ import annotations
-
 import pytest
 
 from decoupled_diloco.errors import Reason

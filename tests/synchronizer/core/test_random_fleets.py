@@ -3,8 +3,6 @@
 ``DILOCO_WORLDS=500 pytest tests/synchronizer/core/test_random_fleets.py`` runs more worlds.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from synchronizer_server.core.synchronizer import SynchronizerCore

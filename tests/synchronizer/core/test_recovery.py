@@ -1,7 +1,5 @@
 """Learner recovery: choosing a donor, replacing it, and giving up."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

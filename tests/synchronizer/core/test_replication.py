@@ -1,7 +1,5 @@
 """When a persisted round may be published."""
 
-from __future__ import annotations
-
 import pytest
 
 from synchronizer_server.core.replication import (

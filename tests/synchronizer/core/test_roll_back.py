@@ -1,7 +1,5 @@
 """An operator's rollback of a fragment is an ordinary round without contributions."""
 
-from __future__ import annotations
-
 import pytest
 
 from decoupled_diloco.errors import Reason

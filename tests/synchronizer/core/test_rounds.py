@@ -1,7 +1,5 @@
 """Rounds: opening, quorum, freshness, grace window, pulling and commit order."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

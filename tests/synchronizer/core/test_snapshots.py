@@ -1,7 +1,5 @@
 """Snapshots in the core: when one begins, which learners it awaits, and how it ends."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

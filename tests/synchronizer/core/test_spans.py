@@ -1,7 +1,5 @@
 """One step of a slower learner serves the rounds that fall into it, and no more."""
 
-from __future__ import annotations
-
 import pytest
 
 from decoupled_diloco.errors import Reason

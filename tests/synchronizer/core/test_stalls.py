@@ -1,7 +1,5 @@
 """A stall is a pause that is long for that learner."""
 
-from __future__ import annotations
-
 import pytest
 
 from synchronizer_server.core.health.stalls import StallDetector

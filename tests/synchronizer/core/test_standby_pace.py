@@ -1,7 +1,5 @@
 """When rounds wait for a standby outside the in-sync set, and when one counts as slow."""
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections import deque

@@ -1,7 +1,5 @@
 """A run that has merged rounds is never seeded again."""
 
-from __future__ import annotations
-
 from decoupled_diloco.errors import Reason
 from synchronizer_server.core import effects as ef
 from synchronizer_server.core import events as ev

@@ -1,7 +1,5 @@
 """A round whose sum is lost collects again, and the same work is merged once."""
 
-from __future__ import annotations
-
 import pytest
 
 from synchronizer_server.core import effects as ef

@@ -4,8 +4,6 @@
 A trace is a list of commands (``> ...``), each followed by what the core does, with the time.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A later leader leases again only the samples of lost steps, as the first leader would have."""
 
-from __future__ import annotations
-
 import dataclasses
 
 import pytest

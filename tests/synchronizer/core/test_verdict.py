@@ -1,7 +1,5 @@
 """Only a run that merges is healthy, however slowly, and any other verdict names the true cause."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Every wait has a reason with names and numbers, and is logged once per change."""
 
-from __future__ import annotations
-
 import pytest
 
 from synchronizer_server.core import effects as ef

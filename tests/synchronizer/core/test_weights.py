@@ -1,7 +1,5 @@
 """Weight of a contribution: tokens^2 / steps, and counters that cannot be true."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from fractions import Fraction
 

@@ -1,7 +1,5 @@
 """A peer without the run's key is not accepted as standby, leader or peer."""
 
-from __future__ import annotations
-
 import dataclasses
 import logging
 from collections.abc import AsyncIterator, Callable

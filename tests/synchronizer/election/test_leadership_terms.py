@@ -1,7 +1,5 @@
 """A leader's state from one term does not leak into the next."""
 
-from __future__ import annotations
-
 import asyncio
 
 from benchmarks.harness.polling import until

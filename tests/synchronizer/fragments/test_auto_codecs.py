@@ -1,7 +1,5 @@
 """The `auto` codec adapts to link and CPU, and admits only the listed codecs."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

@@ -1,7 +1,5 @@
 """Zero-copy paths produce the same bytes and do not modify their inputs."""
 
-from __future__ import annotations
-
 import pytest
 import safetensors.torch
 import torch

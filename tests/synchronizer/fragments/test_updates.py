@@ -1,7 +1,5 @@
 """Retained updates bring a watcher from its version to the published one."""
 
-from __future__ import annotations
-
 import weakref
 
 import numpy as np

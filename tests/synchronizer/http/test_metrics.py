@@ -1,7 +1,5 @@
 """Metrics of a served synchronizer: they agree with status and journal, and stay bounded."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

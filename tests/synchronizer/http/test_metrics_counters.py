@@ -1,7 +1,5 @@
 """Counters never decrease, and labels stay bounded as learners join and leave."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

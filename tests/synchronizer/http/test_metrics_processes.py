@@ -1,7 +1,5 @@
 """Metrics of processes that lead and follow in turn, and of the rounds a failover would lose."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

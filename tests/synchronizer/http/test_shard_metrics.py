@@ -1,7 +1,5 @@
 """The metrics and the status show each shard, whatever the synchronizer's role."""
 
-from __future__ import annotations
-
 import pytest
 from rich.console import Console
 

@@ -1,7 +1,5 @@
 """The page and the metrics read the health of store, Redis and rounds from the same source."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The status page's history is bounded and describes each event."""
 
-from __future__ import annotations
-
 import logging
 import re
 import time

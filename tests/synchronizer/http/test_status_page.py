@@ -1,7 +1,5 @@
 """The status page shows the same data as `diloco status` and is read-only."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import re

@@ -1,7 +1,5 @@
 """The status page in a real browser: it renders, updates, and runs no injected markup."""
 
-from __future__ import annotations
-
 import json
 import math
 import os

@@ -1,7 +1,5 @@
 """Many or slow viewers do not slow down training."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """Accessibility of the page: contrast, and names of tables and sections."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

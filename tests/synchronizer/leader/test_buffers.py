@@ -1,7 +1,5 @@
 """Which offers of buffers are accepted, and that they reach store, snapshots and standby."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

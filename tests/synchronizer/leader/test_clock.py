@@ -1,7 +1,5 @@
 """The leader's clock, which leaves out the leader's own pauses."""
 
-from __future__ import annotations
-
 import pytest
 
 from synchronizer_server.leader.dependencies import AwakeClock

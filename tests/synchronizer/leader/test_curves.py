@@ -1,7 +1,5 @@
 """The run's curves reach the store and the standbys, and only evaluators add to them."""
 
-from __future__ import annotations
-
 import math
 import threading
 from dataclasses import replace

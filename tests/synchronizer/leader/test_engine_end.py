@@ -1,7 +1,5 @@
 """Closing an engine never waits indefinitely for a background task."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

@@ -1,7 +1,5 @@
 """A run finds out whether it is a fine-tuning, and then neither flattens nor forgets that."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """Over gRPC: sick and stalled learners, spikes and learners' warnings reach the operator."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import re

@@ -1,7 +1,5 @@
 """The leader's heartbeats to the membership, and its log when they fail."""
 
-from __future__ import annotations
-
 import logging
 import re
 

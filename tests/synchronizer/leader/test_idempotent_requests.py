@@ -1,7 +1,5 @@
 """An operator's request runs once, even if its caller disconnects."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

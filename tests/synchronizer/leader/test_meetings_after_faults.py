@@ -1,7 +1,5 @@
 """A meeting waits for a site that may still change the model."""
 
-from __future__ import annotations
-
 import pytest
 
 from benchmarks.harness.polling import until

@@ -1,7 +1,5 @@
 """A small or short run leaves the flattening to its learners' Muon, and keeps that decision."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from unittest import mock

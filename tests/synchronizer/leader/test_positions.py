@@ -1,7 +1,5 @@
 """The position of each data shard reaches the store and the standbys, and survives bad files."""
 
-from __future__ import annotations
-
 import dataclasses
 
 import pytest

@@ -1,7 +1,5 @@
 """The time left follows the fleet's usual pace."""
 
-from __future__ import annotations
-
 import pytest
 
 from synchronizer_server.stats.timings import Timings

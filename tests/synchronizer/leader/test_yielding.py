@@ -1,7 +1,5 @@
 """Joins and recoveries yield to learners that they make fall behind, and to no others."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

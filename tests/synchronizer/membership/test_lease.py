@@ -1,7 +1,5 @@
 """One conformance suite for both lease stores: in memory, and in a real Redis."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 from collections.abc import AsyncIterator, Iterator

@@ -1,7 +1,5 @@
 """The in-memory lease store: its clock, its shared state, and clients that are cut off."""
 
-from __future__ import annotations
-
 import pytest
 
 from decoupled_diloco.errors import DilocoError, Reason

@@ -1,7 +1,5 @@
 """Redis and the in-memory lease store answer any sequence of calls alike."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """One conformance suite for both memberships: in memory, and in a real Redis."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 

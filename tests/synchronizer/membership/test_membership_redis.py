@@ -1,7 +1,5 @@
 """Membership and lease in Redis: keys, round trips, addresses, and servers that are not Redis."""
 
-from __future__ import annotations
-
 import asyncio
 import collections
 import contextlib

@@ -1,7 +1,5 @@
 """The synchronizers' Redis user in Compose has exactly the permissions that they need."""
 
-from __future__ import annotations
-
 import hashlib
 import time
 from collections.abc import Iterator

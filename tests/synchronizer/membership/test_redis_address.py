@@ -1,7 +1,5 @@
 """Addresses of Redis: their forms, and names that DNS resolves slowly or not at all."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import socket

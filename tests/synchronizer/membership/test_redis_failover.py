@@ -1,7 +1,5 @@
 """Redis with replicas, Sentinel or Cluster: the client finds the primary and loses no write."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -1,7 +1,5 @@
 """A Redis that is killed, restarted empty, frozen or slow: every call ends, and the next works."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """Invalid data that another program wrote into Redis is rejected."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import AsyncIterator, Iterator
 

@@ -1,7 +1,5 @@
 """The merges against references written in plain float64 Python."""
 
-from __future__ import annotations
-
 import math
 from itertools import permutations
 

@@ -1,7 +1,5 @@
 """The three outer optimizers, against their formulas written down in fp64."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from hypothesis import assume, example, given

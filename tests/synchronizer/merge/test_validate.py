@@ -1,7 +1,5 @@
 """The checks that an outer gradient must pass before it is merged."""
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

@@ -1,7 +1,5 @@
 """The first join resolves ``strategy = auto``, and every other process gets the result."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 

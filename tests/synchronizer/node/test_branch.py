@@ -1,7 +1,5 @@
 """Branches and copies of a run, beside the original, which they must not change."""
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 

@@ -4,8 +4,6 @@ The synchronizer must not fail or leak memory. Well-behaved learners are merged,
 ends with the published weights, bit for bit.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

@@ -1,7 +1,5 @@
 """A hub of real processes starts cold, and its stale standby is the first to return."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 import shlex

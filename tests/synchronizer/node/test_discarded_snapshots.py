@@ -1,7 +1,5 @@
 """A rollback marks the snapshots that it discards, and so outlives the store."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import re

@@ -1,7 +1,5 @@
 """A store that is damaged at a start is mended with the least loss, or else left alone."""
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 

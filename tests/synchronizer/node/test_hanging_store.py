@@ -1,7 +1,5 @@
 """A write that hangs fails the probes and shows everywhere, but a long one or a load does not."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import os

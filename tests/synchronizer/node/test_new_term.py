@@ -1,7 +1,5 @@
 """Synchronizers that win the lease: when they write the in-sync set and start serving."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import weakref

@@ -1,7 +1,5 @@
 """A server raises its limit on open files, and refuses connections before it runs out of them."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

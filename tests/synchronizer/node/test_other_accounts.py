@@ -1,7 +1,5 @@
 """A plaintext port admits only its own account, unless it is insecure."""
 
-from __future__ import annotations
-
 import contextlib
 
 import grpc.aio

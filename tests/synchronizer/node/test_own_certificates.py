@@ -1,7 +1,5 @@
 """When a process makes an authority, and what it then issues."""
 
-from __future__ import annotations
-
 import socket
 from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace

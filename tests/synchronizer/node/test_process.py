@@ -1,7 +1,5 @@
 """The synchronizer as a process of its own: exit codes, one line per error, health, drain."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

@@ -1,7 +1,5 @@
 """Forced promotion of a synchronizer: the cut that it leads from, and when it is refused."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 from pathlib import Path

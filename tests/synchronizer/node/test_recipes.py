@@ -1,7 +1,5 @@
 """A flag changes only its own setting, and a stored run keeps what it has."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

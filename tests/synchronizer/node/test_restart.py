@@ -1,7 +1,5 @@
 """A stopped or killed synchronizer resumes without losing a round or merging one twice."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

@@ -1,7 +1,5 @@
 """A run keeps its uid, and shares no state with another run that has the same id."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 

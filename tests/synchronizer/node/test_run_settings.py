@@ -1,7 +1,5 @@
 """A run setting that is left out comes from the leader, or else from the store."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import json

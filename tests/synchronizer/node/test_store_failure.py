@@ -1,7 +1,5 @@
 """A failing store or slow merge publishes nothing early and disconnects no learner."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 

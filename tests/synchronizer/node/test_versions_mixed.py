@@ -1,7 +1,5 @@
 """A synchronizer with peers of the previous version, and of incompatible versions."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import logging

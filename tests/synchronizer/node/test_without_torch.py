@@ -1,7 +1,5 @@
 """The synchronizer serves a run without importing torch or fsspec."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import sys

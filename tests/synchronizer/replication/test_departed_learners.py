@@ -1,7 +1,5 @@
 """A standby gets the departed learners only when they change, unless it is of release 0.8.0."""
 
-from __future__ import annotations
-
 import dataclasses
 
 import pytest

@@ -1,7 +1,5 @@
 """A record of a large fleet is larger than any other message may be, and still gets across."""
 
-from __future__ import annotations
-
 import dataclasses
 
 import pytest

@@ -1,7 +1,5 @@
 """The leader keeps the log entries that a standby lacks, within a bound and no longer."""
 
-from __future__ import annotations
-
 import pytest
 
 from decoupled_diloco.rpc.wire import held_to

@@ -1,7 +1,5 @@
 """A standby is sent log entries where they are shorter than states, and recovers if they fail."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

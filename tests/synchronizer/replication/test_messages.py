@@ -1,7 +1,5 @@
 """Records survive conversion to messages bit for bit, and invalid input is refused."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable, Iterable
 

@@ -1,7 +1,5 @@
 """Whatever is sent, dropped and cut off on the way, a standby ends with the leader's cut."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Leader and standby refuse each other on a wrong run, settings, key or term."""
 
-from __future__ import annotations
-
 import dataclasses
 
 import grpc.aio

@@ -1,7 +1,5 @@
 """A leader and its standbys over gRPC: catching up, keeping up, acknowledging, being cut off."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import threading

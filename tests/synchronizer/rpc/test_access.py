@@ -1,7 +1,5 @@
 """The access table, checked against every method of the protos and over real gRPC."""
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import logging

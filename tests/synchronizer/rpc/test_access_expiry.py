@@ -1,7 +1,5 @@
 """A peer's open streams end when its certificate expires."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator

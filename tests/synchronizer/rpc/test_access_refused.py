@@ -1,7 +1,5 @@
 """The gRPC status of each refusal by a synchronizer with TLS."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Certificates, keys and authorities of both ends change under learners that push in a loop."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable

@@ -1,7 +1,5 @@
 """The access that real certificates and tokens grant, over TLS on loopback."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Ending one call with an error frees its messages, and disturbs no task that shares the error."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import weakref

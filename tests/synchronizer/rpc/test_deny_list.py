@@ -1,7 +1,5 @@
 """A stolen certificate is of no use once its name is denied, also to streams that are open."""
 
-from __future__ import annotations
-
 import logging
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """No read of gRPC's server is cancelled: it would never free the message that comes for it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from typing import Any

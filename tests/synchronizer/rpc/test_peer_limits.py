@@ -1,7 +1,5 @@
 """Limits on one peer's open streams, message rate and unread responses, and their logging."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import re

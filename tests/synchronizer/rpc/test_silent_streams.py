@@ -1,7 +1,5 @@
 """Streams that never send a hello are limited in number and time out."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from typing import Any

@@ -1,7 +1,5 @@
 """Each limit in the reference holds at its stated value, over gRPC and with its real constant."""
 
-from __future__ import annotations
-
 import re
 import time
 from pathlib import Path

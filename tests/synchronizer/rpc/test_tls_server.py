@@ -1,7 +1,5 @@
 """TLS between a synchronizer and its clients, its standby and Redis."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

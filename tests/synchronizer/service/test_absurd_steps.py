@@ -1,7 +1,5 @@
 """An implausible local step is corrected, so that the learner can continue."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A learner that reports absurd numbers of tokens spoils no record."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Joining with a code, renewal and revocation, over real TLS."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import shutil

@@ -1,7 +1,5 @@
 """The health service, which needs no identity."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

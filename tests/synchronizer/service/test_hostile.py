@@ -1,7 +1,5 @@
 """Hostile peers are refused or limited, while an honest learner's rounds continue."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Join over gRPC: admission, incarnations and refusal messages."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 

@@ -1,7 +1,5 @@
 """LeaseData over gRPC, and joins beyond the planned number of learners."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 
 import pytest

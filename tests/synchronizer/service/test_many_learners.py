@@ -1,7 +1,5 @@
 """The cost of a message does not grow with the fleet. Operations are counted, not timed."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from unittest.mock import patch

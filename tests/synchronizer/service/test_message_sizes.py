@@ -1,7 +1,5 @@
 """Messages are size-checked before decoding, and rate-limited by their size."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable

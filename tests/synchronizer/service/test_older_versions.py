@@ -1,7 +1,5 @@
 """Retained updates, and the older versions that rebasing and rollback read from the store."""
 
-from __future__ import annotations
-
 import asyncio
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Operators' commands over gRPC: quorum, drain and fragment rollback."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 

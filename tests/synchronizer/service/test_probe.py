@@ -1,7 +1,5 @@
 """Probes are limited per peer and in total, separately from the same peer's other streams."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

@@ -1,7 +1,5 @@
 """Push over gRPC: a refused push changes no state and does not block the round."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 

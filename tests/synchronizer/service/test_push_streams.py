@@ -1,7 +1,5 @@
 """Push streams: broken pushes resume, and repeated or late pushes get one answer."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable

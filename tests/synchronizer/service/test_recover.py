@@ -1,7 +1,5 @@
 """Relaying inner state from a donor to a recovering learner, with faults on both sides."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import re

@@ -1,7 +1,5 @@
 """Server reflection describes the services to every caller that may read the status."""
 
-from __future__ import annotations
-
 import grpc
 import pytest
 from google.protobuf.descriptor_pb2 import FileDescriptorProto

@@ -1,7 +1,5 @@
 """Report over gRPC: admission, messages, and learners that stop reading."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

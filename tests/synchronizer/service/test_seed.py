@@ -1,7 +1,5 @@
 """Seeding over gRPC: from the first Join to the first published copy."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 

@@ -1,7 +1,5 @@
 """Snapshots over gRPC: requests, notices to learners and return markers."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A run is never seeded again if the store is empty but a learner holds merged versions."""
 
-from __future__ import annotations
-
 import logging
 
 import pytest

@@ -1,7 +1,5 @@
 """Slab-wise processing matches whole-vector results bit for bit, without whole-vector copies."""
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Every RPC refuses undecodable bytes with MALFORMED."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import grpc

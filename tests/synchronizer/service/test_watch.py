@@ -1,7 +1,5 @@
 """Watch over gRPC: chains, full fragments, foreign versions, slow watchers, observers."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 

@@ -1,7 +1,5 @@
 """The paths of a model with very many tensors, with their thresholds lowered."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Pushes that arrive in parts, and fetches of parts, with shards and without."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Measuring and exporting the event loop's delay."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

@@ -1,7 +1,5 @@
 """Durability ``async``: a crash of the machine costs the rounds that were not complete, no more."""
 
-from __future__ import annotations
-
 import logging
 import os
 from pathlib import Path

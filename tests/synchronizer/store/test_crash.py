@@ -1,7 +1,5 @@
 """Crashes and full disks: what was committed is found again, and a failed step is undone."""
 
-from __future__ import annotations
-
 import errno
 import logging
 import os

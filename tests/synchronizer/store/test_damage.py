@@ -1,7 +1,5 @@
 """Damaged, missing and misnamed files are refused by name."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 

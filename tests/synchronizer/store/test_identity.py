@@ -1,7 +1,5 @@
 """A store's identity matches its file, even if a write fails."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """A standby installs the leader's records, whatever its store held before."""
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Callable, Iterator
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Installs on disk leave old terms untouched, survive crashes and keep synced rounds."""
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 import tempfile

@@ -1,7 +1,5 @@
 """A store keeps a fragment as a checkpoint and a log, and replays it bit for bit."""
 
-from __future__ import annotations
-
 import threading
 from collections import Counter
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Crashes, I/O errors and power cuts during commits and checkpoints lose no published round."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import itertools

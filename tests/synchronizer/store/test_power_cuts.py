@@ -3,8 +3,6 @@
 Unlike a real file system, the volume in memory may also lose or reorder names that are not synced.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import random
@@ -12,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from decoupled_diloco.storage import presence
+from decoupled_diloco import presence
 from decoupled_diloco.storage.range_files import RangeFile
 from decoupled_diloco.storage.snapshots import SnapshotName
 from synchronizer_server.core.records import RoundRecord

@@ -1,7 +1,5 @@
 """Checkpoints give way to commits on the disk."""
 
-from __future__ import annotations
-
 import os
 from concurrent.futures import ThreadPoolExecutor, wait
 

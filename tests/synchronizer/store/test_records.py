@@ -1,7 +1,5 @@
 """Round records as JSON: exact both ways, and strict about whatever is read."""
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Iterator

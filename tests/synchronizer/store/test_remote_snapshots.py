@@ -1,7 +1,5 @@
 """Snapshots under a URL: completeness, pruning, restoring, and a fleet that uploads them."""
 
-from __future__ import annotations
-
 import dataclasses
 import threading
 

@@ -1,7 +1,5 @@
 """Snapshots in the stores: one conformance suite, and what the disk alone must do."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import errno

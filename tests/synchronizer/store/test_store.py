@@ -1,7 +1,5 @@
 """One conformance suite for both stores, and what the disk alone must do."""
 
-from __future__ import annotations
-
 import multiprocessing
 import multiprocessing.synchronize
 import threading

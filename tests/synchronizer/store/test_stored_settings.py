@@ -1,7 +1,5 @@
 """A store keeps the settings that its state depends on, and refuses conflicting ones by name."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

@@ -1,7 +1,5 @@
 """A gradient is written during its outer step, which changes nothing about its commit."""
 
-from __future__ import annotations
-
 import errno
 import os
 import threading

@@ -1,7 +1,5 @@
 """Tape files: damage is detected, a crash loses only its own write, disk errors are survived."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

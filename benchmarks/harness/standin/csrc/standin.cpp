@@ -5,20 +5,24 @@
 #include <ATen/detail/PrivateUse1HooksInterface.h>
 #include <torch/library.h>
 
+#include <torch/csrc/distributed/c10d/reducer_timer.hpp>
+
 #include "backend.h"
 #include "collectives.h"
 #include "copies.h"
 
 namespace standin {
+struct Silence : c10::WarningHandler {
+  void process(const c10::Warning&) override {}
+};
+
 static void register_operators() {
   using torch::CppFunction, torch::Library;
+  // In a CUDA build, these kernels replace PyTorch's own, which it would warn about.
+  Silence silence;
+  c10::WarningUtils::WarningHandlerGuard silenced(&silence);
   auto& aten = *new Library(Library::IMPL, "aten", dispatch_key, __FILE__, __LINE__);
   auto& c10d = *new Library(Library::IMPL, "c10d", DispatchKey::BackendSelect, __FILE__, __LINE__);
-  aten.impl("empty.memory_format", TORCH_FN(empty));
-  aten.impl("empty_strided", TORCH_FN(empty_strided));
-  aten.impl("copy_", TORCH_FN(copy));
-  aten.impl("_foreach_copy_", TORCH_FN(foreach_copy));
-  aten.impl("record_stream", TORCH_FN(record_stream));
   auto& dispatcher = c10::Dispatcher::singleton();
   for (auto& each : dispatcher.getAllOpNames()) {
     auto op = dispatcher.findSchema(each);
@@ -26,11 +30,17 @@ static void register_operators() {
     std::string name = c10::toString(each);
     if (name.starts_with("c10d::")) {
       c10d.impl(name.c_str(), CppFunction::makeFromBoxedFunction<communicate>());
-    } else if (name.starts_with("aten::") && !op->hasKernelForDispatchKey(dispatch_key)) {
+    } else if (name.starts_with("aten::")) {
       aten.impl(name.c_str(), only_reshapes(*op) ? CppFunction::makeFromBoxedFunction<reshape>()
                                                  : CppFunction::makeFromBoxedFunction<compute>());
     }
   }
+  // The last registration of an operator counts.
+  aten.impl("empty.memory_format", TORCH_FN(empty));
+  aten.impl("empty_strided", TORCH_FN(empty_strided));
+  aten.impl("copy_", TORCH_FN(copy));
+  aten.impl("_foreach_copy_", TORCH_FN(foreach_copy));
+  aten.impl("record_stream", TORCH_FN(record_stream));
 }
 
 extern "C" void install(bool is_cuda, int count, Numbers* shared_numbers, Listener listener) {
@@ -42,9 +52,12 @@ extern "C" void install(bool is_cuda, int count, Numbers* shared_numbers, Listen
   c10::impl::registerDeviceGuard(device_type, new Guard);
   c10::SetAllocator(device_type, &device_allocator);
   if (is_cuda) {
-    // PyTorch has already made its "no CUDA" hooks, so ours are built in their place.
+    // PyTorch has already made its own hooks, so ours are built in their place.
     static_assert(sizeof(Hooks<at::CUDAHooksInterface>) == sizeof(at::CUDAHooksInterface));
     new ((void*)&at::detail::getCUDAHooks()) Hooks<at::CUDAHooksInterface>;
+    // In a CUDA build, DDP's timer would record real events.
+    auto no_timer = [](Device) { return std::unique_ptr<c10d::Timer>(); };
+    c10d::TimerRegistry()->Register(c10::kCUDA, no_timer, c10::REGISTRY_PREFERRED);
   } else {
     at::RegisterPrivateUse1HooksInterface(new Hooks<at::PrivateUse1HooksInterface>);
   }

@@ -1,7 +1,5 @@
 """`diloco status --context` works wherever kubectl does: behind proxies, and with short tokens."""
 
-from __future__ import annotations
-
 import base64
 import select
 import socket

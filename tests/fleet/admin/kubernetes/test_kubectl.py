@@ -1,7 +1,5 @@
 """The real kubectl carries requests and ports to a fake cluster, and ends with its caller."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

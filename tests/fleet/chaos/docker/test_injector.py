@@ -1,7 +1,5 @@
 """The docker injector: container names, refusals, and healing despite errors."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 from typing import Any, cast

@@ -1,7 +1,5 @@
 """Container links: shaping, refusals, and healing despite errors."""
 
-from __future__ import annotations
-
 from typing import Any, cast
 
 import pytest

@@ -1,7 +1,5 @@
 """Faults across two clusters, in the pods that the Helm chart makes for a user's command."""
 
-from __future__ import annotations
-
 import json
 from contextlib import ExitStack
 

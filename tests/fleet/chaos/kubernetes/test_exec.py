@@ -1,7 +1,5 @@
 """Commands in pods that do not run, or end with them; the answers are those of a real cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The kubernetes injector: pod names, injection and healing."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal
@@ -460,7 +458,7 @@ def test_a_journal_that_rotates_during_an_experiment_is_read_whole(fake, pod_inj
 def state_of(pid):
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(") ")[2][0]
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return "X"
 
 

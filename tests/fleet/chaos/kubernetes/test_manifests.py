@@ -1,7 +1,5 @@
 """The chaos Role and the Chaos Mesh workflows match the injector and the shipped scenarios."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Kubernetes: refusals and the experiment Lease."""
 
-from __future__ import annotations
-
 import copy
 import threading
 from pathlib import Path

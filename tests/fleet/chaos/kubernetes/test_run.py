@@ -3,8 +3,6 @@
 Uses the real Kubernetes client, WebSockets and gRPC against a fake cluster with a healthy fleet.
 """
 
-from __future__ import annotations
-
 import json
 import threading
 import time

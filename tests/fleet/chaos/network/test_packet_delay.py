@@ -1,7 +1,5 @@
 """Packet delay in user space: netlink messages, release times and iptables rules."""
 
-from __future__ import annotations
-
 import math
 import struct
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Packet delay on real links between network namespaces."""
 
-from __future__ import annotations
-
 import shutil
 import signal
 import socket

@@ -1,7 +1,5 @@
 """The injector's ephemeral container, run as a process on real links between network namespaces."""
 
-from __future__ import annotations
-
 import json
 import os
 import socket

@@ -1,7 +1,5 @@
 """The TCP proxy with real sockets: ordered delivery, cuts, delays and rate limits."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import os

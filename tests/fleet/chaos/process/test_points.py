@@ -1,7 +1,5 @@
 """Fault points, samples and temporary disks."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

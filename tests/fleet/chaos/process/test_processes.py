@@ -1,7 +1,5 @@
 """Process faults: an injection needs a real target, and healing works despite failures."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """A script that raises on one leased record, against the real synchronizer."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

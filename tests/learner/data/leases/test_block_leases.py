@@ -1,7 +1,5 @@
 """Sites and their ranks read different blocks, and leases still cover each sample once."""
 
-from __future__ import annotations
-
 import itertools
 import random
 

@@ -1,7 +1,5 @@
 """With leases, a step counts the samples that the loop received, whatever its loader prefetched."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

@@ -1,7 +1,5 @@
 """An island's commands arrive with the types that their handlers declare."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """The connections between rank 0 and the others, and the replies that they carry."""
 
-from __future__ import annotations
-
 import socket
 from concurrent.futures import Future, ThreadPoolExecutor
 

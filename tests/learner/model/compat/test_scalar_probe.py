@@ -1,7 +1,5 @@
 """Scalars of a state without notes, as release 0.3.0 saved it, return as their optimizer's kind."""
 
-from __future__ import annotations
-
 from unittest import mock
 
 import pytest

@@ -5,8 +5,6 @@ A *party* is a process, or all learners of a site. It is named after its role be
 before a ``+`` are *earlier* ones, which end as the others begin.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterator
 from dataclasses import dataclass

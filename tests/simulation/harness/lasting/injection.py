@@ -1,7 +1,5 @@
 """Builds the fleet of a case, and gives it its faults."""
 
-from __future__ import annotations
-
 import itertools
 import math
 import random

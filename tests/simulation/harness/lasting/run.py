@@ -1,7 +1,5 @@
 """Runs one case of lasting faults, and holds what the fleet does against what it could do."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -12,8 +12,6 @@ It knows the faults and what the stores hold, and nothing of the election or its
 - The leader needs Redis too, or else its standby's word that it is not taking over.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from enum import StrEnum
 from typing import Final

@@ -3,8 +3,6 @@
 Traces are kept until the code or the generator changes, so a further call runs only the others.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import importlib

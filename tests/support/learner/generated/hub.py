@@ -1,7 +1,5 @@
 """A process that serves one run after another."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc

@@ -1,7 +1,5 @@
 """The processes of one site, from a start to its end. They take each step when they are told to."""
 
-from __future__ import annotations
-
 import contextlib
 import faulthandler
 import os

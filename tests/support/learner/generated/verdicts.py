@@ -8,8 +8,6 @@ and returns a trace, and whose ``verdicts`` judges that trace:
 - ``pretraining``: mixtures, ramps and restores, with `FleetBatchSampler`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -4,8 +4,6 @@ It reads seeds from standard input, and writes each trace as a line of JSON. Wit
 loads the trainers' libraries first. The jobs' output goes to standard error.
 """
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import importlib

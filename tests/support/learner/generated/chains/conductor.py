@@ -1,7 +1,5 @@
 """Submits one site's script again and again, each job in a fork."""
 
-from __future__ import annotations
-
 import dataclasses
 import os
 import shutil

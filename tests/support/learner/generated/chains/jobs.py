@@ -1,7 +1,5 @@
 """One process of a generated script: its log, its pace and its interruption."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """The data of the generated scripts. A batch is a tensor of sample numbers."""
 
-from __future__ import annotations
-
 import math
 import random
 

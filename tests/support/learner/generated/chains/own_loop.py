@@ -1,7 +1,5 @@
 """The generated scripts that have a training loop of their own."""
 
-from __future__ import annotations
-
 import itertools
 import logging
 import math

@@ -1,7 +1,5 @@
 """What a script would use in place of the library. The oracle runs with these."""
 
-from __future__ import annotations
-
 import itertools
 
 from torch.optim.optimizer import register_optimizer_step_post_hook

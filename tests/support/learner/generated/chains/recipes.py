@@ -3,8 +3,6 @@
 Every recipe is a correct program: parts that an author could not combine are never drawn together.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import random
 from typing import NamedTuple

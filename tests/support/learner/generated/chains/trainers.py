@@ -1,7 +1,5 @@
 """The generated scripts that use the Hugging Face Trainer or Lightning, one for each stage."""
 
-from __future__ import annotations
-
 import lightning
 import torch
 import transformers

@@ -9,8 +9,6 @@ chooses the shuffle, and each interruption may repeat the steps of its own sync.
 shuffles, the order must be that of an undisturbed run, and the counts those of the oracle.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections import Counter
 

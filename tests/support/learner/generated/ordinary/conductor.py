@@ -5,8 +5,6 @@ no step to offer: it waits for samples, for its last sync or for the others. The
 without it, and the run counts as hanging once no site has stepped or ended for `_PATIENCE_S`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import time

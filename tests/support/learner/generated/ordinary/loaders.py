@@ -1,7 +1,5 @@
 """The loaders of the ordinary scripts. A sample is a row of two floats: its number, and noise."""
 
-from __future__ import annotations
-
 import itertools
 import random
 

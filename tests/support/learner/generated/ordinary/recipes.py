@@ -5,8 +5,6 @@ Most pass no option, and most runs have no setting but the number of sites. Ever
 correct program: parts that an author could not combine are never drawn together.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import itertools
 import random

@@ -1,7 +1,5 @@
 """The ordinary script, whose model shows which steps it holds."""
 
-from __future__ import annotations
-
 import abc
 import functools
 import itertools

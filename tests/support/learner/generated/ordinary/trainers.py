@@ -1,7 +1,5 @@
 """The ordinary script under the Hugging Face Trainer and under Lightning."""
 
-from __future__ import annotations
-
 import lightning
 import torch
 import transformers

@@ -4,8 +4,6 @@ A sample is *merged* once for each of its steps that any fragment of that model 
 excuses a difference.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 import re

@@ -1,7 +1,5 @@
 """Leads a generated fleet through its steps, rounds and events, one at a time."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import functools

@@ -3,8 +3,6 @@
 Every recipe is a correct program, and every event is one for which the manual makes a promise.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import random
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The generated pre-training script, whose model shows which steps it holds."""
 
-from __future__ import annotations
-
 import abc
 
 import torch

@@ -1,7 +1,5 @@
 """The generated pre-training script under the Hugging Face Trainer and under Lightning."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 

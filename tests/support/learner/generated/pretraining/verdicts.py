@@ -1,7 +1,5 @@
 """Judges a generated fleet by its final model, and by the samples of the steps that this holds."""
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections import Counter

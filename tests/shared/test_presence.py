@@ -2,7 +2,7 @@
 
 import pytest
 
-from decoupled_diloco.storage.presence import exists, is_dir, is_file
+from decoupled_diloco.presence import exists, is_dir, is_file
 
 
 @pytest.mark.parametrize(

@@ -4,8 +4,6 @@ Since Python 3.14, the methods of ``Path`` answer False after any error. A faili
 permission would then pass for a store without positions, or a learner without a checkpoint.
 """
 
-from __future__ import annotations
-
 import errno
 import stat
 from pathlib import Path
