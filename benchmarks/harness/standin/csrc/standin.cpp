@@ -16,6 +16,11 @@ struct Silence : c10::WarningHandler {
   void process(const c10::Warning&) override {}
 };
 
+// Takes the place of a fused CUDA kernel, such as a `_foreach` operator's.
+static void compose(const c10::OperatorHandle& op, torch::jit::Stack* stack) {
+  op.callBoxedForDispatchKey(DispatchKey::CompositeExplicitAutograd, *stack);
+}
+
 static void register_operators() {
   using torch::CppFunction, torch::Library;
   // In a CUDA build, these kernels replace PyTorch's own, which it would warn about.
@@ -26,9 +31,14 @@ static void register_operators() {
   auto& dispatcher = c10::Dispatcher::singleton();
   for (auto& each : dispatcher.getAllOpNames()) {
     auto op = dispatcher.findSchema(each);
-    if (!op || !op->hasKernelForDispatchKey(DispatchKey::CPU)) continue;
+    if (!op) continue;
     std::string name = c10::toString(each);
-    if (name.starts_with("c10d::")) {
+    if (!op->hasKernelForDispatchKey(DispatchKey::CPU)) {
+      if (name.starts_with("aten::") && op->hasKernelForDispatchKey(dispatch_key) &&
+          op->hasKernelForDispatchKey(DispatchKey::CompositeExplicitAutograd)) {
+        aten.impl(name.c_str(), CppFunction::makeFromBoxedFunction<compose>());
+      }
+    } else if (name.starts_with("c10d::")) {
       c10d.impl(name.c_str(), CppFunction::makeFromBoxedFunction<communicate>());
     } else if (name.starts_with("aten::")) {
       aten.impl(name.c_str(), only_reshapes(*op) ? CppFunction::makeFromBoxedFunction<reshape>()
