@@ -24,6 +24,9 @@ State = tuple[Floats, Floats, Floats]
 _HASHED_SLABS: Final = 4
 """A single thread hashes so many at once: they fit the cache, and it rarely waits for the GIL."""
 
+_LINE_BYTES: Final = 64
+_LEAST_STREAMED_BYTES: Final = 1 << 18
+
 _pools: Final[dict[int, ThreadPoolExecutor]] = {}
 """The one pool by its number of threads; empty for one thread."""
 
@@ -49,7 +52,16 @@ def bind[T](loop: Callable[..., T], memory: object, *arguments: object) -> Calla
 def copy(source: Floats | memoryview, target: Floats | memoryview) -> None:
     """Copies contiguous memory into as many other bytes, without the GIL."""
     given, room = (np.frombuffer(x, np.uint8) for x in (source, target))
-    room[:] = given.reshape(room.shape)
+    given = given.reshape(room.shape)
+    if len(room) < _LEAST_STREAMED_BYTES:
+        room[:] = given
+        return
+    # The C library's copy reads each line of the target first, unless it is far larger than this.
+    start = -room.ctypes.data % _LINE_BYTES
+    stop = len(room) - (len(room) - start) % _LINE_BYTES
+    room[:start] = given[:start]
+    load().copy(given.ctypes.data + start, room.ctypes.data + start, (stop - start) // 4)
+    room[stop:] = given[stop:]
 
 
 def carry_over(

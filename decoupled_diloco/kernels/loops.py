@@ -446,3 +446,14 @@ def carry_over(values_at: int, pushed_at: int, published_at: int, count: int) ->
         prefetch(published, i)
         moved = load(values, i, count - i) - load(pushed, i, count - i)
         store(values, i, count - i, moved + load(published, i, count - i))
+
+
+@_compiled(*["int64"] * 3)
+def copy(source_at: int, target_at: int, count: int) -> None:
+    """Copies ``count`` words of four bytes past the caches."""
+    source = pointer_to(source_at, int32)
+    target = pointer_to(target_at, int32)
+    for i in range(0, count, WIDTH):
+        prefetch(source, i)
+        stream(target, i, count - i, load(source, i, count - i))
+    finish_streams()

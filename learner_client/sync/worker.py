@@ -454,6 +454,10 @@ class Worker:
             # The grant is from an earlier leader and will be rejected. A report would be lost.
             await self._runtime.sleep(grant.settings.heartbeat_interval_s)
         notes = NoteSender()
+        # The interval runs from the last report. A learner that waits for the others wakes this
+        # loop many times a second, without anything to report.
+        interval_s = grant.settings.heartbeat_interval_s
+        due_at = self._runtime.clock() + interval_s
         while self._current_stream is stream_token:
             self._wake.clear()
             for notice in self._take_notices(grant):
@@ -470,9 +474,10 @@ class Worker:
                     if not is_sent:
                         self._exchange.give_back(report)
                         self._wake.set()
+                due_at = self._runtime.clock() + interval_s
                 continue
             try:
-                async with self._runtime.limit(grant.settings.heartbeat_interval_s):
+                async with self._runtime.limit(max(due_at - self._runtime.clock(), 0)):
                     await self._wake.wait()
             except TimeoutError:
                 if self._current_stream is not stream_token:
@@ -483,6 +488,7 @@ class Worker:
                     paused=self._exchange.is_paused(),
                 )
                 yield synchronizer_pb2.ReportRequest(heartbeat=heartbeat)
+                due_at = self._runtime.clock() + interval_s
 
     def _take_notices(self, grant: Grant) -> Iterator[synchronizer_pb2.ReportRequest]:
         """Yields the queued notices, the snapshots that lack this learner, and the warnings."""

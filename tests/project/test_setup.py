@@ -52,7 +52,7 @@ def test_a_missing_or_unsupported_torch_is_left_alone_with_a_clear_error(setup, 
     assert answer("good") == "2.11.0+cu130"
     with pytest.raises(SystemExit, match="has no working torch"):
         answer("missing")
-    with pytest.raises(SystemExit, match=r"is 1\.13\.1\+cu117 and this needs >=2\.6,<3"):
+    with pytest.raises(SystemExit, match=r"is 1\.13\.1\+cu117 and this needs >=2\.10,<3"):
         answer("old")
 
 

@@ -164,6 +164,12 @@ def test_a_second_writer_is_caught(text):
     assert list(foreign_writes(text))
 
 
+def test_no_package_takes_an_unreadable_path_for_a_missing_one():
+    """The methods of Path do so, and the functions of `presence` do not."""
+    asks_path = re.compile(r"\.(exists|is_file|is_dir)\(\)")
+    assert not [x for x in files(*PACKAGES) if asks_path.search(x.read_text())]
+
+
 def test_nothing_loads_a_pickle_or_runs_data():
     found = offenders(unsafe, files(*SHIPPED))
     assert not found, found

@@ -41,6 +41,7 @@ def run_ci(tmp_path):
         (folder / name).write_text(f"#!/bin/sh\n{script}\n")
         (folder / name).chmod(0o755)
     shutil.copytree(ROOT / ".ci", tmp_path / ".ci")
+    shutil.copy(ROOT / ".python-version", tmp_path)
     (tmp_path / "made").touch()
 
     def run(*stages: str, failing: str = "", lacks: str = "") -> tuple[int, list[str]]:

@@ -373,7 +373,7 @@ SHARD_MUTANTS = (
     Mutant("publish_although_a_shard_failed_to_commit", COORDINATOR,
            "                group.fail(error)\n", "                return group.fail(error)\n"),
     Mutant("a_push_is_answered_before_it_is_logged", f"{SERVER}.leader.pushes",
-           "if not is_accepted or await asyncio.shield(is_kept):", "if True:"),
+           "if not is_accepted or await shield(is_kept):", "if True:"),
     Mutant("a_lost_sum_counts_as_logged", COORDINATOR,
            "self._settle(round_.global_step, is_logged=False)",
            "self._settle(round_.global_step, is_logged=True)"),

@@ -1,10 +1,11 @@
 """Waits that are interrupted or shielded without a task of their own."""
 
 import asyncio
+import gc
 
 import pytest
 
-from synchronizer_server.tasks import cancel, interrupted_by, shielded
+from synchronizer_server.tasks import cancel, interrupted_by, shield, shielded
 
 pytestmark = pytest.mark.asyncio
 
@@ -80,3 +81,24 @@ async def test_shielded_work_outlives_a_cancelled_caller(yields_first, arrives_f
     await let_others_run()
     assert caller.cancelled()
     assert taken == ["hello"]
+
+
+async def test_a_shield_passes_on_the_outcome():
+    async def fail():
+        raise KeyError
+
+    assert await shield(asyncio.sleep(0, "done")) == "done"
+    with pytest.raises(KeyError):
+        await shield(fail())
+
+
+async def test_a_refusal_after_its_waiter_has_left_is_not_logged(caplog):
+    answer = asyncio.get_running_loop().create_future()
+    await cancel(shield(answer))
+    await let_others_run()
+    assert not answer.done()
+    answer.set_exception(KeyError())
+    await let_others_run()
+    del answer
+    gc.collect()
+    assert not caplog.records

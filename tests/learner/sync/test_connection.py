@@ -279,3 +279,16 @@ def test_in_a_thread_of_its_own_step_never_waits_and_exceptions_of_the_loop_prop
     with pytest.raises(ZeroDivisionError):
         loop()
     assert service.leaves[0].reason == "the training loop raised ZeroDivisionError"
+
+
+def test_heartbeats_go_on_while_the_learner_is_woken_without_a_report():
+    """A learner that waits for the others does so, and the leader must not take it for lost."""
+    service = ScriptedSynchronizer(make_settings(heartbeat_interval_s=0.2))
+    with make_learner(service, make_model(), _runtime=None) as learner:
+
+        def wake_and_count():
+            learner._session._wake()
+            return service.heartbeats >= 3
+
+        asyncio.run(until(wake_and_count))
+        assert not service.steps

@@ -172,7 +172,7 @@ def test_the_norm_of_the_lowest_levels_is_finite_exactly_if_they_are(kind, code)
 @pytest.mark.parametrize("offset", range(4))
 def test_a_copy_keeps_every_bit_at_any_alignment(offset):
     rng = np.random.default_rng(offset)
-    for length in (0, *LENGTHS):
+    for length in (0, *LENGTHS, (1 << 18) + 21):
         source, target = awkward(rng, length, "bits"), floats(offset + length)
         backend.copy(source, target[offset:])
         assert target.tobytes() == bytes(4 * offset) + source.tobytes()
