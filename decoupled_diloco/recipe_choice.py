@@ -7,7 +7,7 @@ from typing import Any, Final
 from decoupled_diloco.config.fields import settings_of
 from decoupled_diloco.config.loading import Loaded
 from decoupled_diloco.errors import UsageError
-from decoupled_diloco.recipes import FINETUNE, LONG_INTERVAL, RECIPES, has_short_interval
+from decoupled_diloco.recipes import FINETUNE, LONG_INTERVAL, RECIPES, has_usual_interval
 from decoupled_diloco.settings import RunSettings
 
 Load = Callable[[Mapping[str, Any]], Loaded[RunSettings]]
@@ -77,7 +77,7 @@ def given_in(loaded: Loaded[RunSettings]) -> frozenset[str]:
 def is_interval_open(loaded: Loaded[RunSettings], stored: Mapping[str, Any]) -> bool:
     """Whether H and P are the recipe's, so that the first join may still replace them."""
     decided = given_in(loaded) | stored.keys()
-    return has_short_interval(asdict(loaded.value)) and decided.isdisjoint(LONG_INTERVAL)
+    return has_usual_interval(asdict(loaded.value)) and decided.isdisjoint(LONG_INTERVAL)
 
 
 def describe_recipe(loaded: Loaded[RunSettings], stored: Mapping[str, Any]) -> str:

@@ -1,7 +1,7 @@
 """The named sets of defaults for merging and for the traffic."""
 
 from collections.abc import Mapping
-from typing import Final
+from typing import Any, Final
 
 AUTO_RECIPE: Final = "auto"
 """`FAST`, except that rounds do not flatten a fine-tuning, or what Muon has flattened."""
@@ -15,7 +15,11 @@ WIDE_OPTIMIZERS: Final = ("isoloco-dense", "isoloco-wide")
 SHORT_RUN_STEPS: Final = 1200
 """Up to so many inner steps, many learners gain from a lower H, and lose by flattening Muon."""
 
+MANY_LEARNERS: Final = 8
 _FEW_LEARNERS: Final = 2
+
+SHORT_INTERVAL: Final[Mapping[str, int]] = {"sync_interval": 6, "num_fragments": 6}
+"""They replace a recipe's H and P at the first join of a short run of `MANY_LEARNERS`."""
 
 LONG_INTERVAL: Final[Mapping[str, int]] = {"sync_interval": 24, "num_fragments": 24}
 """The paper's H and P. They replace a recipe's at the first join, if the hub's memory needs it."""
@@ -61,7 +65,25 @@ def is_muon_enough(num_learners: int, num_steps: float) -> bool:
     return num_learners <= _FEW_LEARNERS or num_steps <= SHORT_RUN_STEPS
 
 
-def has_short_interval(values: Mapping[str, object]) -> bool:
+def gains_from_short_interval(values: Mapping[str, Any], tokens_per_step: float) -> bool:
+    """Whether settings by name declare a short run of many learners, under the rates of `FAST`.
+
+    Args:
+        values: the run's settings.
+        tokens_per_step: what one learner trains in a step; 0 if that is unknown.
+    """
+    num_steps = values["total_global_steps"]
+    if values["total_tokens"] and tokens_per_step:
+        num_steps = values["total_tokens"] / (values["num_learners"] * tokens_per_step)
+    return bool(
+        values["recipe"] in (AUTO_RECIPE, FAST)
+        and values["outer_optimizer"] == _FAST["outer_optimizer"]
+        and values["num_learners"] >= MANY_LEARNERS
+        and 0 < num_steps <= SHORT_RUN_STEPS
+    )
+
+
+def has_usual_interval(values: Mapping[str, object]) -> bool:
     """Whether settings by name have the H and P of `FAST`, under any recipe but `CLASSIC`."""
     is_own = all(values.get(name) == _FAST[name] for name in LONG_INTERVAL)
     return is_own and values.get("recipe", CLASSIC) != CLASSIC

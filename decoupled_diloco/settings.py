@@ -17,7 +17,7 @@ from decoupled_diloco.config.spellings import TOKENS
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.layout.parts import AUTO, Strategy
 from decoupled_diloco.outer_registry import BUILT_IN, load_optimizer
-from decoupled_diloco.recipes import AUTO_RECIPE, CLASSIC, LONG_INTERVAL, RECIPES, WIDE_OPTIMIZERS
+from decoupled_diloco.recipes import AUTO_RECIPE, CLASSIC, RECIPES, WIDE_OPTIMIZERS
 
 OUTER_OPTIMIZERS: Final = BUILT_IN
 
@@ -394,10 +394,9 @@ class RunSettings:
         """
         return replace(self, strategy=str(strategy)) if self.strategy == AUTO else self
 
-    def with_long_interval(self) -> RunSettings:
-        """Returns these settings with the H and P of `LONG_INTERVAL`."""
-        values: dict[str, Any] = dict(LONG_INTERVAL)
-        return replace(self, **values)
+    def with_interval(self, interval: Mapping[str, Any]) -> RunSettings:
+        """Returns these settings with another H and P, which are given by name."""
+        return replace(self, **interval)
 
     @property
     def has_end(self) -> bool:

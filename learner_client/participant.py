@@ -205,8 +205,12 @@ class Participant(ABC):
         parameters: Parameters | DividedModel,
         registry: Registry | None,
         training_state: Callable[[], TrainingState] | None = None,
+        num_batches: int = 1,
     ) -> bool:
-        """Creates the session of rank 0. Returns whether it has checkpoints."""
+        """Creates the session of rank 0. Returns whether it has checkpoints.
+
+        ``num_batches`` is the number of different batches that the ranks train in a step.
+        """
         process = ProcessState(
             idle_seconds=lambda: self._watchdog.idle_s,
             is_paused=lambda: self._watchdog.is_excused,
@@ -220,6 +224,7 @@ class Participant(ABC):
             meter=self._meter,
             process=process,
             training_state=training_state,
+            tokens_per_step=self._hooks.declared_tokens * num_batches,
         )
         self._termination.drain = session.drain
         self._termination.leave = lambda: session.leave("SIGTERM")

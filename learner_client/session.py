@@ -63,6 +63,7 @@ class Session:
         meter: the loop's overhead, for metrics.
         process: the process's activity and signals, for heartbeats and the reason for leaving.
         training_state: replaces the state that goes into snapshots.
+        tokens_per_step: see `Identity`.
 
     Attributes:
         parameters: as given.
@@ -90,6 +91,7 @@ class Session:
         meter: OverheadMeter,
         process: ProcessState,
         training_state: Callable[[], TrainingState] | None,
+        tokens_per_step: int,
     ) -> None:
         self._components = components = Components(
             options,
@@ -98,6 +100,7 @@ class Session:
             meter=meter,
             process=process,
             training_state=training_state,
+            tokens_per_step=tokens_per_step,
         )
         self.parameters = parameters
         self.exchange = components.exchange

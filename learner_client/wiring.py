@@ -122,6 +122,7 @@ class Components:
         meter: OverheadMeter,
         process: ProcessState,
         training_state: Callable[[], TrainingState] | None,
+        tokens_per_step: int,
     ) -> None:
         client = options.client
         address = options.address
@@ -142,6 +143,7 @@ class Components:
             },
             fingerprints=dict(options.fingerprints or {}),
             script=script_digest((name, str(address))),
+            tokens_per_step=tokens_per_step,
         )
         self.monitor = Monitor(options.journal, options.metrics_address)
         self.exchange = exchange = (LocalExchange if options.is_local else Exchange)(

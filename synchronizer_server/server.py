@@ -168,7 +168,7 @@ class Server:
         scrubber = Scrubber(
             store.checks, reader=self._check_runner, writer=store_runner, report=self._report_damage
         )
-        is_open = self.choice is not None and self.choice.may_lengthen
+        is_open = self.choice is not None and self.choice.is_interval_open
         resources = Resources(
             store=store,
             membership=membership,

@@ -1,6 +1,6 @@
 """Runs without faults in one process, whose time is computed from their steps."""
 
-from dataclasses import replace
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Final
 
@@ -12,8 +12,15 @@ from benchmarks.paper.fused_step import FusedTrainee
 from benchmarks.paper.training import merging_of
 from benchmarks.training.model import Replica
 from benchmarks.training.outer import fragments_of, outer_optimizer
-from benchmarks.training.plan import OURS, STREAMING, Row
-from decoupled_diloco.recipes import FAST, FINETUNE, RECIPES, is_muon_enough
+from benchmarks.training.plan import DEFAULTS, OURS, STREAMING, Row
+from decoupled_diloco.recipes import (
+    FAST,
+    FINETUNE,
+    RECIPES,
+    SHORT_INTERVAL,
+    gains_from_short_interval,
+    is_muon_enough,
+)
 
 _DELAYS: Final = {2: 1, 8: 2}
 """By the number of learners, the steps from a push to its update. Crashes put them out of phase."""
@@ -54,6 +61,10 @@ def _lockstep(row: Row, data: Path) -> Tensor:
     given = {"recipe": FINETUNE if is_left_to_muon else FAST} | row.run_settings
     recipe = given["recipe"]
     run = replace(setup.run, **{**merging_of(recipe), **RECIPES[recipe], **given})
+    length = {"recipe": FAST, "total_global_steps": num_steps}
+    is_open = row.system == DEFAULTS
+    if is_open and gains_from_short_interval(asdict(run) | dict(RECIPES[FAST]) | length, 0):
+        run = run.with_interval(SHORT_INTERVAL)
     fleet = _TimedFleet(replace(setup, run=run), delay=_DELAYS[row.num_learners])
     while fleet.local_step < num_steps:
         fleet.run_rounds(1)

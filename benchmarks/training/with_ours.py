@@ -1,12 +1,13 @@
 """A `Learner` of this project."""
 
+from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
 from benchmarks.training.hubs import RELAYED_SITE, addresses_of
 from benchmarks.training.learner import Job, Member
 from benchmarks.training.model import Replica
-from benchmarks.training.plan import CHECKPOINT_PERIOD
+from benchmarks.training.plan import CHECKPOINT_PERIOD, MODEL
 from decoupled_diloco.security.credentials import Security
 from learner_client import Learner
 from learner_client.checkpoint import transfer
@@ -30,7 +31,10 @@ def join(job: Job, replica: Replica) -> Member:
         recover=job.row.values.get("recover"),
         _environ={"DILOCO_SITE": RELAYED_SITE} if is_relayed else {},
     )
-    # The inner step is in C, so there is no optimizer for the learner to recognize.
+    # The inner step is in C, so there is no optimizer to recognize, or to give with its tokens.
+    components = learner._root._components
+    tokens_per_step = job.row.batch(job.learner) * MODEL.sequence_length
+    components._identity = replace(components._identity, tokens_per_step=tokens_per_step)
     learner._probe.uses_muon = job.row.inner_optimizer == "muon"
     job.finish_start_up()
     learner.__enter__()

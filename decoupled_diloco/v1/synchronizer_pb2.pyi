@@ -287,6 +287,7 @@ class JoinRequest(_message.Message):
     RELEASE_FIELD_NUMBER: _builtins.int
     SCRIPT_FIELD_NUMBER: _builtins.int
     RESTS_AT_BUDGET_FIELD_NUMBER: _builtins.int
+    TOKENS_PER_STEP_FIELD_NUMBER: _builtins.int
     KNOWS_SOURCES_FIELD_NUMBER: _builtins.int
     SOURCE_LEASES_FIELD_NUMBER: _builtins.int
     protocol_version: _builtins.int
@@ -338,6 +339,8 @@ class JoinRequest(_message.Message):
     """A digest of the user's script and its arguments; empty if it is unknown."""
     rests_at_budget: _builtins.bool
     """True if the learner rests for a last sync once total_tokens or total_global_steps are spent."""
+    tokens_per_step: _builtins.int
+    """The tokens in one of its steps, from which a new run learns its length; 0 if they are unknown."""
     knows_sources: _builtins.bool
     """Read only by release 0.8.0."""
     @_builtins.property
@@ -423,12 +426,13 @@ class JoinRequest(_message.Message):
         release: _builtins.str = ...,
         script: _builtins.str = ...,
         rests_at_budget: _builtins.bool = ...,
+        tokens_per_step: _builtins.int = ...,
         knows_sources: _builtins.bool = ...,
         source_leases: _abc.Iterable[Global___SourceLeases] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_shard", b"_shard", "claim", b"claim", "clock", b"clock", "previous_incarnation", b"previous_incarnation", "shard", b"shard"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_shard", b"_shard", "added_tokens", b"added_tokens", "claim", b"claim", "clock", b"clock", "data_length", b"data_length", "export_names_json", b"export_names_json", "fingerprints", b"fingerprints", "follows_tokens", b"follows_tokens", "frozen", b"frozen", "held", b"held", "knows_sources", b"knows_sources", "labels", b"labels", "layout_fingerprint", b"layout_fingerprint", "learner_id", b"learner_id", "leases", b"leases", "newest_protocol_version", b"newest_protocol_version", "packed", b"packed", "previous_incarnation", b"previous_incarnation", "protocol_version", b"protocol_version", "records_parts", b"records_parts", "relays_claim", b"relays_claim", "release", b"release", "request_id", b"request_id", "rests_at_budget", b"rests_at_budget", "run_id", b"run_id", "run_uid", b"run_uid", "script", b"script", "shard", b"shard", "site", b"site", "snapshot", b"snapshot", "source_leases", b"source_leases", "tensors", b"tensors"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_shard", b"_shard", "added_tokens", b"added_tokens", "claim", b"claim", "clock", b"clock", "data_length", b"data_length", "export_names_json", b"export_names_json", "fingerprints", b"fingerprints", "follows_tokens", b"follows_tokens", "frozen", b"frozen", "held", b"held", "knows_sources", b"knows_sources", "labels", b"labels", "layout_fingerprint", b"layout_fingerprint", "learner_id", b"learner_id", "leases", b"leases", "newest_protocol_version", b"newest_protocol_version", "packed", b"packed", "previous_incarnation", b"previous_incarnation", "protocol_version", b"protocol_version", "records_parts", b"records_parts", "relays_claim", b"relays_claim", "release", b"release", "request_id", b"request_id", "rests_at_budget", b"rests_at_budget", "run_id", b"run_id", "run_uid", b"run_uid", "script", b"script", "shard", b"shard", "site", b"site", "snapshot", b"snapshot", "source_leases", b"source_leases", "tensors", b"tensors", "tokens_per_step", b"tokens_per_step"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__shard: _TypeAlias = _typing.Literal["shard"]  # noqa: Y015
     _WhichOneofArgType__shard: _TypeAlias = _typing.Literal["_shard", b"_shard"]  # noqa: Y015

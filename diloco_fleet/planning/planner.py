@@ -6,7 +6,15 @@ from typing import Any, Final
 
 from decoupled_diloco.config.spellings import TIME
 from decoupled_diloco.errors import Reason, UsageError
-from decoupled_diloco.recipes import AUTO_RECIPE, CLASSIC, FAST, RECIPES, SHORT_RUN_STEPS
+from decoupled_diloco.recipes import (
+    AUTO_RECIPE,
+    CLASSIC,
+    FAST,
+    MANY_LEARNERS,
+    RECIPES,
+    SHORT_RUN_STEPS,
+    gains_from_short_interval,
+)
 from decoupled_diloco.rpc.extra_connections import connections_for
 from decoupled_diloco.rpc.stripes import MAX_STRIPED_SIBLINGS, MIN_STRIPED_BYTES, SEND_BUFFER_BYTES
 from decoupled_diloco.settings import RunSettings
@@ -25,7 +33,6 @@ from synchronizer_server.merge.flattening import may_skip_flattening
 LEARNERS: Final = (1, 2, 4, 8, 16, 32, 64)
 CODECS: Final = ("bf16", "int8", "int4")
 
-MANY_LEARNERS: Final = 8
 SHORT_INTERVALS: Final = (4, 6)
 """Values of H and P that lower the loss of `MANY_LEARNERS` in a run of up to `SHORT_RUN_STEPS`.
 
@@ -258,17 +265,13 @@ def _compared(
             for x in set(intervals or _intervals(limits, small))
             if limits.lacks_bandwidth(varied(x, usual.codec_up))
         ]
-    gains = run.num_learners >= MANY_LEARNERS and _is_short(limits.model, run)
+    gains = gains_from_short_interval(
+        asdict(run), limits.model.batch_size * limits.model.sequence_length
+    )
     if gains and not intervals and is_open("sync_interval", "num_fragments", "overlap"):
         short = (replace(usual, sync_interval=x, num_fragments=x) for x in SHORT_INTERVALS)
         compared += [x for x in short if limits.has_room(x, usual)]
     return compared
-
-
-def _is_short(model: FleetModel, run: RunSettings) -> bool:
-    """Whether the run declares a length of at most `SHORT_RUN_STEPS` inner steps."""
-    tokens_per_step = run.num_learners * model.batch_size * model.sequence_length
-    return 0 < (run.total_tokens / tokens_per_step or run.total_global_steps) <= SHORT_RUN_STEPS
 
 
 def _learner_counts(

@@ -35,7 +35,7 @@ EXACT: Final = (StateSource.GIVEN, StateSource.SNAPSHOT)
 CHECKPOINTS: Final = (StateSource.OWN, StateSource.EARLIER_SNAPSHOT, StateSource.OTHER)
 """The files that may be older than the fleet's current state. The best is first."""
 
-RECENT_SYNCS: Final = 5
+RECENT_SYNCS: Final = 10
 """A checkpoint younger than this beats a peer, whose state is larger than all missed updates."""
 _LONG_SYNCS: Final = 2.0
 _LONG_S: Final = 10.0

@@ -259,7 +259,9 @@ class Island(Participant):
             self._attach_checks(parts_of(model))
             self._calls.serve()
             self._has_checkpoints = ranks.on_root(
-                lambda: self._open_session(self._parameters, self._registry)
+                lambda: self._open_session(
+                    self._parameters, self._registry, num_batches=self.data_parallel[1]
+                )
             )
             on_failure.pop_all()  # Nothing has failed, so the channel stays open.
 

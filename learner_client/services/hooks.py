@@ -59,6 +59,11 @@ class StepHooks:
         self._num_groups = 0
         self._stepping: int | None = None
 
+    @property
+    def declared_tokens(self) -> int:
+        """The tokens of a step, or 0 if the script counts them in each."""
+        return 0 if callable(self._tokens) else int(self._tokens)
+
     def attach(self, step: Callable[[int | Tensor], None]) -> None:
         """Calls ``step`` with the tokens of every inner step from now on."""
         state = self.inner_state

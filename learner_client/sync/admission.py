@@ -189,6 +189,7 @@ class Admission:
             release=version(),
             labels=link.identity.labels,
             script=link.identity.script,
+            tokens_per_step=link.identity.tokens_per_step,
             fingerprints=fingerprints,
             added_tokens=added_tokens,
             snapshot=snapshot,

@@ -26,6 +26,7 @@ class Identity:
         labels: key-value metadata for operators.
         fingerprints: texts by name, which the synchronizer compares with the run's.
         script: the digest of the user's script.
+        tokens_per_step: what the script has declared, over all ranks; 0 if it has not.
         frozen: the model's frozen tensors, which the synchronizer compares with the run's.
         export_names: the model's `ExportNames` as JSON, which a new run stores.
     """
@@ -36,6 +37,7 @@ class Identity:
     labels: dict[str, str] = field(default_factory=dict)
     fingerprints: dict[str, str] = field(default_factory=dict)
     script: str = ""
+    tokens_per_step: int = 0
     frozen: tuple[FrozenTensor, ...] = ()
     export_names: str = ""
 

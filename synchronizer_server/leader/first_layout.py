@@ -1,11 +1,14 @@
 """Builds the layout of a new run, and settles the H and P that its recipe leaves open."""
 
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import asdict
 from typing import NamedTuple
 
 from decoupled_diloco.layout import Layout, TensorSpec, layout_in
+from decoupled_diloco.recipes import LONG_INTERVAL, SHORT_INTERVAL, gains_from_short_interval
 from decoupled_diloco.settings import RunSettings
+from synchronizer_server.store.stored_settings import trainer_values
 
 logger = logging.getLogger(__name__)
 
@@ -33,6 +36,7 @@ def first_layout(
     tensors: Sequence[TensorSpec],
     fingerprint: str,
     has_room: RoomCheck | None,
+    tokens_per_step: int = 0,
 ) -> FirstLayout:
     """Returns the layout and the settings that go with it. Raises as `layout_in`.
 
@@ -44,19 +48,36 @@ def first_layout(
         tensors: the model of the first learner.
         fingerprint: the fingerprint of the layout that this learner already holds, if any.
         has_room: None if H and P are settled already.
+        tokens_per_step: what that learner trains in a step; 0 if it does not say.
     """
     layout = layout_in(settings, tensors, fingerprint)
     if has_room is None:
         return FirstLayout(layout, settings)
-    longer = settings.with_long_interval()
-    finer = layout_in(longer, tensors, fingerprint)
-    level = logging.INFO
-    if fingerprint == finer.fingerprint != layout.fingerprint:
-        why = "the first learner holds that layout"
-    elif not has_room(layout, settings):
+
+    def replaced(interval: Mapping[str, int], why: str, level: int = logging.INFO) -> FirstLayout:
+        run = settings.with_interval(interval)
+        note = f"takes H = {run.sync_interval} instead of {settings.sync_interval}, because {why}"
+        return FirstLayout(layout_in(run, tensors, fingerprint), run, note, level)
+
+    can_shorten = settings.overlap < SHORT_INTERVAL["num_fragments"]
+    if fingerprint and fingerprint != layout.fingerprint:
+        for interval in (LONG_INTERVAL, SHORT_INTERVAL) if can_shorten else (LONG_INTERVAL,):
+            held = replaced(interval, "the first learner holds that layout")
+            if held.layout.fingerprint == fingerprint:
+                return held
+    if not has_room(layout, settings):
         why = "the hub has too little memory for the larger fragments"
-        level = logging.WARNING
-    else:
-        return FirstLayout(layout, settings, f"takes H = {settings.sync_interval}")
-    note = f"takes H = {longer.sync_interval} instead of {settings.sync_interval}, because {why}"
-    return FirstLayout(finer, longer, note, level)
+        return replaced(LONG_INTERVAL, why, logging.WARNING)
+    tokens_per_step = tokens_per_step or _trainers_tokens(settings)
+    if can_shorten and gains_from_short_interval(asdict(settings), tokens_per_step):
+        short = replaced(SHORT_INTERVAL, "that lowers the loss of many learners in a short run")
+        is_accepted = fingerprint in ("", short.layout.fingerprint)
+        if is_accepted and has_room(short.layout, short.settings):
+            return short
+    return FirstLayout(layout, settings, f"takes H = {settings.sync_interval}")
+
+
+def _trainers_tokens(settings: RunSettings) -> int:
+    """Returns the tokens in a step of the shipped trainer, or 0 for a user's script."""
+    trainer = trainer_values(settings.trainer_json)
+    return int(trainer.get("batch_size", 0) * trainer.get("sequence_length", 0))

@@ -321,7 +321,12 @@ class JoinHandler:
         if engine.layout is None:
             settings = engine.deps.settings
             first = await asyncio.to_thread(
-                first_layout, settings, tensors, request.layout_fingerprint, self._has_room
+                first_layout,
+                settings,
+                tensors,
+                request.layout_fingerprint,
+                self._has_room,
+                request.tokens_per_step,
             )
             self._check_fingerprint(request, first.layout)
             await self._fix_layout(first.layout, first.settings, frozen, request)
@@ -391,7 +396,7 @@ class JoinHandler:
             engine.deps.replicas.leader.describe(description)
         engine.layout = layout
         if settings.sync_interval != engine.deps.settings.sync_interval:
-            self._lengthen(settings)
+            self._change_interval(settings)
         engine.handle(ev.LayoutFixed(num_fragments=layout.num_fragments, strategy=layout.strategy))
         settings = engine.deps.settings = engine.core.state.settings
         engine.deps.committer.begin(Merger(layout, settings, engine.core.state.term))
@@ -413,8 +418,8 @@ class JoinHandler:
             why = f"the leader cannot store the run's description yet: {error.message}"
             raise DilocoError(Reason.UNAVAILABLE, why) from error
 
-    def _lengthen(self, settings: RunSettings) -> None:
-        """Switches to a longer H, and rebuilds the state that depends on H and P.
+    def _change_interval(self, settings: RunSettings) -> None:
+        """Switches to another H, and rebuilds the state that depends on H and P.
 
         No learner has joined yet, so nothing is lost. The change needs no event, because the tape's
         header is written later and already holds the new values.

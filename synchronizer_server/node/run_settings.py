@@ -19,7 +19,8 @@ from decoupled_diloco.recipes import (
     LONG_INTERVAL,
     OF_STORES,
     RECIPES,
-    has_short_interval,
+    SHORT_INTERVAL,
+    has_usual_interval,
 )
 from decoupled_diloco.settings import RunSettings
 from synchronizer_server.compat.stores import FIRST_SETTINGS, former_defaults
@@ -40,6 +41,8 @@ _IN_EVERY_LISTING: Final = FIRST_SETTINGS - {
 _KEPT_IN_LISTINGS: Final = frozenset(ALWAYS_KEPT) - {
     "overlap", "outer_optimizer", "outer_learning_rate", "outer_momentum",
 }  # fmt: skip
+
+_RECIPE_INTERVALS: Final = (SHORT_INTERVAL, RECIPES[FAST], LONG_INTERVAL)
 
 _OPEN_DEFAULTS: Final = ("strategy", "data_length")
 """The default of these keeps what the run already has, so it is no change."""
@@ -72,9 +75,9 @@ class SettingsChoice:
     notes: tuple[tuple[int, str], ...]
 
     @property
-    def may_lengthen(self) -> bool:
+    def is_interval_open(self) -> bool:
         """Whether the first join may replace H and P, because they are the recipe's."""
-        return has_short_interval(asdict(self.run)) and self.given.isdisjoint(LONG_INTERVAL)
+        return has_usual_interval(asdict(self.run)) and self.given.isdisjoint(LONG_INTERVAL)
 
     def log(self) -> None:
         """Logs the notes. Call it once the store has accepted the settings."""
@@ -144,7 +147,7 @@ def _kept_in_listing(
     kept = {name: x for name, x in stored.items() if name in _KEPT_IN_LISTINGS}
     kept |= former_defaults(stored, recipe)
     count = stored.get("num_fragments")
-    is_of_recipe = count in (RECIPES[FAST]["num_fragments"], LONG_INTERVAL["num_fragments"])
+    is_of_recipe = any(count == x["num_fragments"] for x in _RECIPE_INTERVALS)
     follows = "num_fragments" not in given or stored.get("sync_interval") == count
     is_classic = recipe == stored.get("recipe", CLASSIC) == CLASSIC
     if not is_classic and is_of_recipe and follows:

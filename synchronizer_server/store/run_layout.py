@@ -6,7 +6,13 @@ from typing import Any, Final, NamedTuple
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.layout import AUTO, Layout, Strategy, layout_in
-from decoupled_diloco.recipes import CLASSIC, LONG_INTERVAL, OF_RECIPES, has_short_interval
+from decoupled_diloco.recipes import (
+    CLASSIC,
+    LONG_INTERVAL,
+    OF_RECIPES,
+    SHORT_INTERVAL,
+    has_usual_interval,
+)
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage.store_format import described_tensors
 from synchronizer_server.compat.stores import FORMER_VALUES
@@ -39,16 +45,18 @@ def recipe_values(description: RunDescription | None) -> dict[str, Any]:
     return {**FORMER_VALUES, **{name: found[name] for name in OF_RECIPES if name in found}}
 
 
-def is_lengthened(description: RunDescription | None, values: Mapping[str, Any]) -> bool:
-    """Whether the first join has replaced the H and P of these settings by `LONG_INTERVAL`."""
-    began = recipe_values(description)
-    return LONG_INTERVAL.items() <= began.items() and has_short_interval(values)
+def settled_interval(
+    description: RunDescription | None, values: Mapping[str, Any]
+) -> Mapping[str, int]:
+    """Returns the H and P with which the first join has replaced these settings', if it has."""
+    began = recipe_values(description).items()
+    replacements = (LONG_INTERVAL, SHORT_INTERVAL) if has_usual_interval(values) else ()
+    return next((interval for interval in replacements if interval.items() <= began), {})
 
 
 def with_settled_interval(description: RunDescription | None, settings: RunSettings) -> RunSettings:
     """Returns the run's H and P to a process that started before the first join."""
-    is_changed = is_lengthened(description, asdict(settings))
-    return settings.with_long_interval() if is_changed else settings
+    return settings.with_interval(settled_interval(description, asdict(settings)))
 
 
 def settings_for(description: RunDescription | None, settings: RunSettings) -> RunSettings:

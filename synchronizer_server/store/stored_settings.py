@@ -16,7 +16,7 @@ from decoupled_diloco import presence
 from decoupled_diloco.config.fields import settings_of
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.outer_registry import MissingOptimizerError
-from decoupled_diloco.recipes import CLASSIC, LONG_INTERVAL, has_short_interval
+from decoupled_diloco.recipes import CLASSIC, has_usual_interval
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage.run_identity import parent_of
 from synchronizer_server.compat.stores import required_settings
@@ -31,10 +31,10 @@ from synchronizer_server.store.files import (
 from synchronizer_server.store.paths import StorePaths
 from synchronizer_server.store.run_layout import (
     DATA_MODE_KEY,
-    is_lengthened,
     layout_from,
     read_run,
     recipe_values,
+    settled_interval,
 )
 from synchronizer_server.tape.reader import Tape
 
@@ -86,8 +86,8 @@ def stored_settings(store: Path, tape_dir: Path | None = None) -> dict[str, Any]
         return {} if record is None else _infer(paths, record, tape_dir or store / "tape")
     values = _decode(data, store / _FILE)
     # The file of the first start is older than the layout.
-    if has_short_interval(values) and is_lengthened(read_run(paths, values["run_id"]), values):
-        values |= LONG_INTERVAL
+    if has_usual_interval(values):
+        values |= settled_interval(read_run(paths, values["run_id"]), values)
     return values
 
 
@@ -123,10 +123,10 @@ def check_settings(store: Path, settings: RunSettings, tape_dir: Path | None = N
             "would be repeated and skipped: leave the setting out, or begin a new run in an "
             "empty store",
         )
-    if is_lengthened(description, asdict(settings)):
+    if settled := settled_interval(description, asdict(settings)):
         raise UsageError(
             Reason.CONFIG_CONFLICT,
-            f"run {settings.run_id!r} has num_fragments = {LONG_INTERVAL['num_fragments']}, not "
+            f"run {settings.run_id!r} has num_fragments = {settled['num_fragments']}, not "
             f"{settings.num_fragments}: the layout of a run cannot change; leave the setting out",
         )
     layout_from(description, settings)

@@ -5,10 +5,10 @@ import pytest
 from learner_client.core.sources import Download, Offer, StateSource, Wait, best_source
 
 OFFERS = {source.name.lower(): Offer(source, 50, 50) for source in StateSource} | {
-    "current": Offer(StateSource.OWN, 50, 50, age_syncs=4.9),
+    "current": Offer(StateSource.OWN, 50, 50, age_syncs=9.9),
     "borrowed": Offer(StateSource.OTHER, 50, 50, age_syncs=0),
     "young": Offer(StateSource.PEER, num_global_steps=49),
-    "recent": Offer(StateSource.OWN, 50, 50, age_syncs=5),
+    "recent": Offer(StateSource.OWN, 50, 50, age_syncs=10),
     "old": Offer(StateSource.OWN, 50, 50, age_syncs=30),
     "distant": Offer(StateSource.PEER, wait=Wait(30, 5)),
     "large": Offer(StateSource.PEER, wait=Wait(300, 1.5)),
@@ -27,7 +27,7 @@ OFFERS = {source.name.lower(): Offer(source, 50, 50) for source in StateSource} 
         ("earlier_snapshot other", "peer", "earlier_snapshot", "no peer"),
         ("other", "peer", "other", "no peer"),
         ("own peer", "peer", "peer", "newer than its own checkpoint"),
-        ("current peer", "peer", "own", "less than 5 syncs"),
+        ("current peer", "peer", "own", "less than 10 syncs"),
         ("recent distant", "peer", "own", "5.0 more to arrive"),
         ("recent large", "peer", "peer", "newer"),
         ("recent quick", "peer", "peer", "newer"),

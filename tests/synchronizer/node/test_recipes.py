@@ -99,7 +99,7 @@ def test_a_new_standby_takes_the_recipe_of_its_leader(is_listed, leader, tmp_pat
     assert caught.value.run == leader
     adopted = dataclasses.replace(standby, run=caught.value.run)
     assert adopted.adopt(settings_from_proto(message)) is None
-    assert adopted.may_lengthen == (leader != CLASSIC)
+    assert adopted.is_interval_open == (leader != CLASSIC)
 
 
 @pytest.mark.parametrize("num_tensors", [3, 18, 40])
@@ -107,6 +107,36 @@ def test_h_does_not_depend_on_how_the_length_is_given(num_tensors):
     tensors = [TensorSpec(name=f"w{i}", shape=(4, 4), dtype="float32") for i in range(num_tensors)]
     for run in (USUAL, RunSettings(total_global_steps=100), RunSettings(total_tokens=100)):
         assert first_layout(run, tensors, "", lambda *_: True).settings == run
+
+
+@pytest.mark.parametrize(
+    ("values", "tokens_per_step", "interval"),
+    [
+        ({"total_global_steps": 1200}, 0, 6),
+        ({"total_global_steps": 1201}, 0, 12),
+        ({"total_tokens": 8 * 64 * 1200}, 64, 6),
+        ({"total_tokens": 8 * 64 * 1201}, 64, 12),
+        ({"total_tokens": 9999, "trainer_json": '{"batch_size": 4, "sequence_length": 8}'}, 0, 6),
+        ({"total_tokens": 100}, 0, 12),
+        ({}, 64, 12),
+        ({"total_global_steps": 100, "num_learners": 7}, 0, 12),
+        ({"total_global_steps": 100, "overlap": 6}, 0, 12),
+        ({"total_global_steps": 100, "outer_optimizer": "nesterov"}, 0, 12),
+    ],
+)
+def test_only_a_short_run_of_many_learners_merges_more_often(values, tokens_per_step, interval):
+    tensors = [TensorSpec(name=f"w{i}", shape=(4, 4), dtype="float32") for i in range(18)]
+    run = RunSettings(**{"num_learners": 8} | values)
+    first = first_layout(run, tensors, "", lambda *_: True, tokens_per_step)
+    assert first.settings.sync_interval == first.layout.num_fragments == interval
+
+
+def test_a_short_run_keeps_its_interval_if_memory_or_a_held_layout_needs_it():
+    tensors = [TensorSpec(name=f"w{i}", shape=(4, 4), dtype="float32") for i in range(18)]
+    run = RunSettings(num_learners=8, total_global_steps=100)
+    usual = first_layout(run, tensors, "", lambda layout, _: layout.num_fragments >= 12)
+    assert usual.settings == run
+    assert first_layout(run, tensors, usual.layout.fingerprint, lambda *_: True).settings == run
 
 
 def test_a_layout_is_not_logged_before_the_run_takes_it(caplog):
@@ -130,11 +160,13 @@ async def served(store, **flags):
 
 
 @pytest.mark.asyncio
-@pytest.mark.parametrize("why", ["too little memory", ""])
-async def test_the_interval_of_the_first_join_lasts(why, tmp_path, monkeypatch, caplog):
+@pytest.mark.parametrize(
+    ("why", "interval"), [("too little memory", 24), ("", 12), ("in a short run", 6)]
+)
+async def test_the_interval_of_the_first_join_lasts(why, interval, tmp_path, monkeypatch, caplog):
     caplog.set_level("INFO")
-    store, interval = tmp_path / "store", 24 if why else 12
-    flags = {"num_learners": 1, "total_global_steps": 99}
+    store = tmp_path / "store"
+    flags = {"num_learners": 8 if "short" in why else 1, "total_global_steps": 99}
     if "memory" in why:
         monkeypatch.setattr(machine, "memory_limit", lambda: 10**8)
     launched = resolve(flags, {}, None, default_run_id="run")
@@ -170,7 +202,7 @@ async def test_the_interval_of_the_first_join_lasts(why, tmp_path, monkeypatch, 
         for choice in (choose(store, **change), choose(store, listing(tmp_path, **change))):
             assert of_recipe(choice.run) == of_recipe(run) | change
     if why:
-        with pytest.raises(UsageError, match="has num_fragments = 24, not 12"):
+        with pytest.raises(UsageError, match=f"has num_fragments = {interval}, not 12"):
             check_settings(store, before)
 
     # A restored snapshot has only the description.

@@ -3,6 +3,7 @@
 // This is the only translation unit, because parsing PyTorch's headers takes most of the build.
 #include <ATen/detail/CUDAHooksInterface.h>
 #include <ATen/detail/PrivateUse1HooksInterface.h>
+#include <ATen/native/transformers/attention.h>
 #include <torch/library.h>
 
 #include <torch/csrc/distributed/c10d/reducer_timer.hpp>
@@ -16,9 +17,14 @@ struct Silence : c10::WarningHandler {
   void process(const c10::Warning&) override {}
 };
 
+static DispatchKey composite_key(const c10::OperatorHandle& op) {
+  auto usual = DispatchKey::CompositeExplicitAutograd;
+  return op.hasKernelForDispatchKey(usual) ? usual : DispatchKey::CompositeImplicitAutograd;
+}
+
 // Takes the place of a fused CUDA kernel, such as a `_foreach` operator's.
 static void compose(const c10::OperatorHandle& op, torch::jit::Stack* stack) {
-  op.callBoxedForDispatchKey(DispatchKey::CompositeExplicitAutograd, *stack);
+  op.callBoxedForDispatchKey(composite_key(op), *stack);
 }
 
 static void register_operators() {
@@ -35,7 +41,7 @@ static void register_operators() {
     std::string name = c10::toString(each);
     if (!op->hasKernelForDispatchKey(DispatchKey::CPU)) {
       if (name.starts_with("aten::") && op->hasKernelForDispatchKey(dispatch_key) &&
-          op->hasKernelForDispatchKey(DispatchKey::CompositeExplicitAutograd)) {
+          op->hasKernelForDispatchKey(composite_key(*op))) {
         aten.impl(name.c_str(), CppFunction::makeFromBoxedFunction<compose>());
       }
     } else if (name.starts_with("c10d::")) {
@@ -65,7 +71,8 @@ extern "C" void install(bool is_cuda, int count, Numbers* shared_numbers, Listen
     // PyTorch has already made its own hooks, so ours are built in their place.
     static_assert(sizeof(Hooks<at::CUDAHooksInterface>) == sizeof(at::CUDAHooksInterface));
     new ((void*)&at::detail::getCUDAHooks()) Hooks<at::CUDAHooksInterface>;
-    // In a CUDA build, DDP's timer would record real events.
+    // In a CUDA build, attention would ask cuDNN, and DDP's timer would record real events.
+    at::native::_fused_sdp_choice_stub.set_cuda_dispatch_ptr(nullptr);
     auto no_timer = [](Device) { return std::unique_ptr<c10d::Timer>(); };
     c10d::TimerRegistry()->Register(c10::kCUDA, no_timer, c10::REGISTRY_PREFERRED);
   } else {
