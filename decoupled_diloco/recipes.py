@@ -18,8 +18,16 @@ SHORT_RUN_STEPS: Final = 1200
 MANY_LEARNERS: Final = 8
 _FEW_LEARNERS: Final = 2
 
-SHORT_INTERVAL: Final[Mapping[str, int]] = {"sync_interval": 6, "num_fragments": 6}
-"""They replace a recipe's H and P at the first join of a short run of `MANY_LEARNERS`."""
+SHORT_RUN: Final[Mapping[str, Any]] = {
+    "sync_interval": 6,
+    "num_fragments": 6,
+    "codec_up": "int2",
+    "codec_down": "int2",
+}
+"""They replace a recipe's values at the first join of a short run of `MANY_LEARNERS`.
+
+The link is not measured by then, so half the bits pay for merging twice as often.
+"""
 
 LONG_INTERVAL: Final[Mapping[str, int]] = {"sync_interval": 24, "num_fragments": 24}
 """The paper's H and P. They replace a recipe's at the first join, if the hub's memory needs it."""

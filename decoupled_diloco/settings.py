@@ -394,9 +394,9 @@ class RunSettings:
         """
         return replace(self, strategy=str(strategy)) if self.strategy == AUTO else self
 
-    def with_interval(self, interval: Mapping[str, Any]) -> RunSettings:
-        """Returns these settings with another H and P, which are given by name."""
-        return replace(self, **interval)
+    def with_values(self, values: Mapping[str, Any]) -> RunSettings:
+        """Returns these settings with some values replaced, which are given by name."""
+        return replace(self, **values)
 
     @property
     def has_end(self) -> bool:

@@ -10,7 +10,7 @@ import logging
 import secrets
 import signal
 import time
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -45,6 +45,7 @@ from synchronizer_server.http.facts import Sources
 from synchronizer_server.http.history import History
 from synchronizer_server.http.listener import INSECURE_HTTP_HINT, StatusPage
 from synchronizer_server.http.metrics import Metrics, ProcessView, view_of
+from synchronizer_server.leader.first_layout import RoomCheck
 from synchronizer_server.leader.snapshot_uploads import SnapshotUploads
 from synchronizer_server.membership.base import Membership
 from synchronizer_server.membership.lease_base import LeaseStore
@@ -75,6 +76,7 @@ from synchronizer_server.service.switchboard import (
 from synchronizer_server.service.synchronizer import SynchronizerService
 from synchronizer_server.settings import ServerSettings
 from synchronizer_server.shards.group import DeferredSync, Shards
+from synchronizer_server.shards.links import ShardView
 from synchronizer_server.shards.resharding import Resharding
 from synchronizer_server.stats.loop_delay import LoopDelay
 from synchronizer_server.stats.run_warnings import RunWarnings
@@ -168,7 +170,6 @@ class Server:
         scrubber = Scrubber(
             store.checks, reader=self._check_runner, writer=store_runner, report=self._report_damage
         )
-        is_open = self.choice is not None and self.choice.is_interval_open
         resources = Resources(
             store=store,
             membership=membership,
@@ -183,7 +184,7 @@ class Server:
             refusals=self._refusals,
             shards=(shards := self._shards(store, store_runner)),
             check_capacity=partial(check_capacity, settings, shards.views if shards else ()),
-            has_room=partial(has_usual_memory, shards.views if shards else ()) if is_open else None,
+            has_room=self._room_check(shards.views if shards else ()),
             check_snapshots=self._snapshot_folder.check_before_seed if settings.peers else None,
             max_parts=settings.max_parts,
             scratch=settings.store,
@@ -208,6 +209,12 @@ class Server:
             self._close_runners(resources)
             store.close()
             await membership.aclose()
+
+    def _room_check(self, shards: Sequence[ShardView]) -> RoomCheck | None:
+        """Returns None unless the first join may replace the recipe's values."""
+        if (choice := self.choice) is None or not choice.is_interval_open:
+            return None
+        return lambda layout, run: choice.allows(run) and has_usual_memory(shards, layout, run)
 
     def _check_settings(self) -> None:
         check_settings(self._settings.store, self._run, self._settings.tape_dir)

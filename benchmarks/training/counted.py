@@ -17,10 +17,11 @@ from decoupled_diloco.recipes import (
     FAST,
     FINETUNE,
     RECIPES,
-    SHORT_INTERVAL,
+    SHORT_RUN,
     gains_from_short_interval,
     is_muon_enough,
 )
+from decoupled_diloco.settings import RunSettings
 
 _DELAYS: Final = {2: 1, 8: 2}
 """By the number of learners, the steps from a push to its update. Crashes put them out of phase."""
@@ -61,10 +62,9 @@ def _lockstep(row: Row, data: Path) -> Tensor:
     given = {"recipe": FINETUNE if is_left_to_muon else FAST} | row.run_settings
     recipe = given["recipe"]
     run = replace(setup.run, **{**merging_of(recipe), **RECIPES[recipe], **given})
-    length = {"recipe": FAST, "total_global_steps": num_steps}
-    is_open = row.system == DEFAULTS
-    if is_open and gains_from_short_interval(asdict(run) | dict(RECIPES[FAST]) | length, 0):
-        run = run.with_interval(SHORT_INTERVAL)
+    declared = RunSettings(num_learners=row.num_learners, total_global_steps=num_steps)
+    if row.system == DEFAULTS and gains_from_short_interval(asdict(declared), 0):
+        run = run.with_values(SHORT_RUN)
     fleet = _TimedFleet(replace(setup, run=run), delay=_DELAYS[row.num_learners])
     while fleet.local_step < num_steps:
         fleet.run_rounds(1)

@@ -42,7 +42,7 @@ from decoupled_diloco.recipe_choice import (
     is_interval_open,
     load_over_stored,
 )
-from decoupled_diloco.recipes import LONG_INTERVAL, OF_STORES
+from decoupled_diloco.recipes import OF_STORES, SHORT_RUN
 from decoupled_diloco.settings import LENGTHS, RunSettings
 from decoupled_diloco.values.urls import Url
 from diloco_fleet.local.process import Restart
@@ -460,7 +460,7 @@ def resolve(
         fleet=fleet,
         recipe=describe_recipe(run, begun),
         notes=notes,
-        left_open=frozenset(LONG_INTERVAL if is_interval_open(run, begun) else ()),
+        left_open=frozenset(SHORT_RUN if is_interval_open(run, begun) else ()) - given_in(run),
     )
 
 

@@ -12,6 +12,7 @@ from decoupled_diloco.recipes import (
     FAST,
     MANY_LEARNERS,
     RECIPES,
+    SHORT_RUN,
     SHORT_RUN_STEPS,
     gains_from_short_interval,
 )
@@ -269,7 +270,9 @@ def _compared(
         asdict(run), limits.model.batch_size * limits.model.sequence_length
     )
     if gains and not intervals and is_open("sync_interval", "num_fragments", "overlap"):
-        short = (replace(usual, sync_interval=x, num_fragments=x) for x in SHORT_INTERVALS)
+        short = [replace(usual, sync_interval=x, num_fragments=x) for x in SHORT_INTERVALS]
+        if not codecs and is_open("codec_up", "codec_down"):
+            short.append(usual.with_values(SHORT_RUN))
         compared += [x for x in short if limits.has_room(x, usual)]
     return compared
 

@@ -1,19 +1,19 @@
-"""Builds the layout of a new run, and settles the H and P that its recipe leaves open."""
+"""Builds the layout of a new run, and settles the H, P and codecs that its recipe leaves open."""
 
 import logging
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from decoupled_diloco.layout import Layout, TensorSpec, layout_in
-from decoupled_diloco.recipes import LONG_INTERVAL, SHORT_INTERVAL, gains_from_short_interval
+from decoupled_diloco.recipes import LONG_INTERVAL, SHORT_RUN, gains_from_short_interval
 from decoupled_diloco.settings import RunSettings
 from synchronizer_server.store.stored_settings import trainer_values
 
 logger = logging.getLogger(__name__)
 
 RoomCheck = Callable[[Layout, RunSettings], bool]
-"""Says whether the hub has the memory for a layout. It may block."""
+"""Says whether the hub has the memory for a layout, and may take its settings. It may block."""
 
 
 class FirstLayout(NamedTuple):
@@ -54,25 +54,25 @@ def first_layout(
     if has_room is None:
         return FirstLayout(layout, settings)
 
-    def replaced(interval: Mapping[str, int], why: str, level: int = logging.INFO) -> FirstLayout:
-        run = settings.with_interval(interval)
+    def replaced(values: Mapping[str, Any], why: str, level: int = logging.INFO) -> FirstLayout:
+        run = settings.with_values(values)
         note = f"takes H = {run.sync_interval} instead of {settings.sync_interval}, because {why}"
         return FirstLayout(layout_in(run, tensors, fingerprint), run, note, level)
 
-    can_shorten = settings.overlap < SHORT_INTERVAL["num_fragments"]
     if fingerprint and fingerprint != layout.fingerprint:
-        for interval in (LONG_INTERVAL, SHORT_INTERVAL) if can_shorten else (LONG_INTERVAL,):
-            held = replaced(interval, "the first learner holds that layout")
-            if held.layout.fingerprint == fingerprint:
-                return held
+        held = replaced(LONG_INTERVAL, "the first learner holds that layout")
+        if held.layout.fingerprint == fingerprint:
+            return held
     if not has_room(layout, settings):
         why = "the hub has too little memory for the larger fragments"
         return replaced(LONG_INTERVAL, why, logging.WARNING)
-    tokens_per_step = tokens_per_step or _trainers_tokens(settings)
-    if can_shorten and gains_from_short_interval(asdict(settings), tokens_per_step):
-        short = replaced(SHORT_INTERVAL, "that lowers the loss of many learners in a short run")
+    if settings.overlap < SHORT_RUN["num_fragments"]:
+        short = replaced(SHORT_RUN, "a short run of many learners gains by that, in int2")
+        tokens_per_step = tokens_per_step or _trainers_tokens(settings)
+        gains = gains_from_short_interval(asdict(settings), tokens_per_step)
+        is_held = fingerprint == short.layout.fingerprint != layout.fingerprint
         is_accepted = fingerprint in ("", short.layout.fingerprint)
-        if is_accepted and has_room(short.layout, short.settings):
+        if (is_held or gains) and is_accepted and has_room(short.layout, short.settings):
             return short
     return FirstLayout(layout, settings, f"takes H = {settings.sync_interval}")
 

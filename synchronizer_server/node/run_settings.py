@@ -19,7 +19,7 @@ from decoupled_diloco.recipes import (
     LONG_INTERVAL,
     OF_STORES,
     RECIPES,
-    SHORT_INTERVAL,
+    SHORT_RUN,
     has_usual_interval,
 )
 from decoupled_diloco.settings import RunSettings
@@ -42,7 +42,7 @@ _KEPT_IN_LISTINGS: Final = frozenset(ALWAYS_KEPT) - {
     "overlap", "outer_optimizer", "outer_learning_rate", "outer_momentum",
 }  # fmt: skip
 
-_RECIPE_INTERVALS: Final = (SHORT_INTERVAL, RECIPES[FAST], LONG_INTERVAL)
+_RECIPE_INTERVALS: Final = (SHORT_RUN, RECIPES[FAST], LONG_INTERVAL)
 
 _OPEN_DEFAULTS: Final = ("strategy", "data_length")
 """The default of these keeps what the run already has, so it is no change."""
@@ -78,6 +78,11 @@ class SettingsChoice:
     def is_interval_open(self) -> bool:
         """Whether the first join may replace H and P, because they are the recipe's."""
         return has_usual_interval(asdict(self.run)) and self.given.isdisjoint(LONG_INTERVAL)
+
+    def allows(self, run: RunSettings) -> bool:
+        """Whether other settings keep the codecs that the operator has set."""
+        names = self.given & SHORT_RUN.keys()
+        return all(getattr(run, name) == getattr(self.run, name) for name in names)
 
     def log(self) -> None:
         """Logs the notes. Call it once the store has accepted the settings."""
@@ -153,6 +158,8 @@ def _kept_in_listing(
     if not is_classic and is_of_recipe and follows:
         # P cannot follow the recipe any more, so H follows P and a global step keeps its length.
         kept["sync_interval"] = count
+        if count == SHORT_RUN["num_fragments"]:
+            kept |= SHORT_RUN.items() & stored.items()
     return kept
 
 

@@ -87,7 +87,7 @@ from synchronizer_server.store.base import RunDescription
 from synchronizer_server.store.curves import CurveWriter
 from synchronizer_server.store.disk import DiskStore
 from synchronizer_server.store.positions import Positions
-from synchronizer_server.store.run_layout import layout_from, with_settled_interval
+from synchronizer_server.store.run_layout import layout_from, with_settled_values
 from synchronizer_server.tasks import first_of
 
 logger = logging.getLogger(__name__)
@@ -479,7 +479,7 @@ class Follower:
         if highest is not None and (claim.term, claim.run_id) == (highest.term, highest.run_id):
             _check_same_leader(claim, highest)
         protocol = answered(run.protocol_version, us="the standby", them="the leader")
-        settings = with_settled_interval(description_from(run.description_json), self._settings)
+        settings = with_settled_values(description_from(run.description_json), self._settings)
         check_settings(run.settings_json, settings, leader)
         check_num_shards(len(run.shard_addresses), self._fragments.num_shards)
         self.claim = claim

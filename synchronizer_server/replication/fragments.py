@@ -16,7 +16,7 @@ from synchronizer_server.shards.group import LOST, RETRY_S, Group, Shards
 from synchronizer_server.shards.lateness import shard_warnings
 from synchronizer_server.shards.snapshots import finish_rescue
 from synchronizer_server.store.base import RunDescription
-from synchronizer_server.store.run_layout import with_settled_interval
+from synchronizer_server.store.run_layout import with_settled_values
 from synchronizer_server.store.snapshots import DiskSnapshots
 from synchronizer_server.tasks import first_of, shield
 
@@ -144,7 +144,7 @@ class ShardedStandbyFragments(StandbyFragments):
 
     def describe(self, description: RunDescription, layout: Layout, sources: Sequence[str]) -> None:
         """See `StandbyFragments`."""
-        settings = with_settled_interval(description, self._settings)
+        settings = with_settled_values(description, self._settings)
         self._group.describe(description, layout, settings, term=0)
         self._sources = sources
 

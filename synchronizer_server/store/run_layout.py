@@ -10,7 +10,7 @@ from decoupled_diloco.recipes import (
     CLASSIC,
     LONG_INTERVAL,
     OF_RECIPES,
-    SHORT_INTERVAL,
+    SHORT_RUN,
     has_usual_interval,
 )
 from decoupled_diloco.settings import RunSettings
@@ -45,23 +45,23 @@ def recipe_values(description: RunDescription | None) -> dict[str, Any]:
     return {**FORMER_VALUES, **{name: found[name] for name in OF_RECIPES if name in found}}
 
 
-def settled_interval(
+def settled_values(
     description: RunDescription | None, values: Mapping[str, Any]
-) -> Mapping[str, int]:
-    """Returns the H and P with which the first join has replaced these settings', if it has."""
+) -> Mapping[str, Any]:
+    """Returns the H, P and codecs that the first join has put in place of these settings'."""
     began = recipe_values(description).items()
-    replacements = (LONG_INTERVAL, SHORT_INTERVAL) if has_usual_interval(values) else ()
-    return next((interval for interval in replacements if interval.items() <= began), {})
+    replacements = (LONG_INTERVAL, SHORT_RUN) if has_usual_interval(values) else ()
+    return next((settled for settled in replacements if settled.items() <= began), {})
 
 
-def with_settled_interval(description: RunDescription | None, settings: RunSettings) -> RunSettings:
-    """Returns the run's H and P to a process that started before the first join."""
-    return settings.with_interval(settled_interval(description, asdict(settings)))
+def with_settled_values(description: RunDescription | None, settings: RunSettings) -> RunSettings:
+    """Returns the run's `settled_values` to a process that started before the first join."""
+    return settings.with_values(settled_values(description, asdict(settings)))
 
 
 def settings_for(description: RunDescription | None, settings: RunSettings) -> RunSettings:
-    """Like `with_settled_interval`, and puts the layout's strategy in place of ``auto``."""
-    settings = with_settled_interval(description, settings)
+    """Like `with_settled_values`, and puts the layout's strategy in place of ``auto``."""
+    settings = with_settled_values(description, settings)
     kept: Any = (description or {}).get("layout")
     return settings.resolved(kept["strategy"]) if kept else settings.resolved()
 
@@ -75,7 +75,7 @@ def layout_from(description: RunDescription | None, settings: RunSettings) -> La
         DilocoError: STORE_CORRUPT; UsageError CONFIG_CONFLICT where the settings changed.
     """
     kept: Any = (description or {}).get("layout")
-    settings = with_settled_interval(description, settings)
+    settings = with_settled_values(description, settings)
     strategy = settings.strategy
     if strategy == AUTO and isinstance(kept, dict) and kept.get("strategy") in tuple(Strategy):
         strategy = kept["strategy"]

@@ -34,7 +34,7 @@ from synchronizer_server.store.run_layout import (
     layout_from,
     read_run,
     recipe_values,
-    settled_interval,
+    settled_values,
 )
 from synchronizer_server.tape.reader import Tape
 
@@ -87,7 +87,7 @@ def stored_settings(store: Path, tape_dir: Path | None = None) -> dict[str, Any]
     values = _decode(data, store / _FILE)
     # The file of the first start is older than the layout.
     if has_usual_interval(values):
-        values |= settled_interval(read_run(paths, values["run_id"]), values)
+        values |= settled_values(read_run(paths, values["run_id"]), values)
     return values
 
 
@@ -123,7 +123,7 @@ def check_settings(store: Path, settings: RunSettings, tape_dir: Path | None = N
             "would be repeated and skipped: leave the setting out, or begin a new run in an "
             "empty store",
         )
-    if settled := settled_interval(description, asdict(settings)):
+    if settled := settled_values(description, asdict(settings)):
         raise UsageError(
             Reason.CONFIG_CONFLICT,
             f"run {settings.run_id!r} has num_fragments = {settled['num_fragments']}, not "

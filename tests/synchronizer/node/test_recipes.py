@@ -16,6 +16,7 @@ from decoupled_diloco import machine
 from decoupled_diloco.errors import UsageError
 from decoupled_diloco.layout import TensorSpec
 from decoupled_diloco.protocol import ours
+from decoupled_diloco.recipes import SHORT_RUN
 from decoupled_diloco.rpc.settings_proto import settings_from_proto, settings_to_proto
 from decoupled_diloco.settings import RunSettings
 from diloco_fleet.local.plan import run_flags
@@ -28,7 +29,7 @@ from synchronizer_server.leader.first_layout import first_layout
 from synchronizer_server.node.run_settings import SettingsAdopted
 from synchronizer_server.replication import messages
 from synchronizer_server.store.paths import StorePaths
-from synchronizer_server.store.run_layout import layout_from, read_run, with_settled_interval
+from synchronizer_server.store.run_layout import layout_from, read_run, with_settled_values
 from synchronizer_server.store.stored_settings import check_settings
 from synchronizer_server.tape.reader import Tape
 from tests.support.run_settings import paper_settings
@@ -129,6 +130,13 @@ def test_only_a_short_run_of_many_learners_merges_more_often(values, tokens_per_
     run = RunSettings(**{"num_learners": 8} | values)
     first = first_layout(run, tensors, "", lambda *_: True, tokens_per_step)
     assert first.settings.sync_interval == first.layout.num_fragments == interval
+    assert first.settings.codec_up == first.settings.codec_down == f"int{interval // 3}"
+
+
+def test_a_given_codec_rules_out_the_values_of_a_short_run(tmp_path):
+    short = choose(tmp_path, num_learners=8).run.with_values(SHORT_RUN)
+    assert choose(tmp_path, num_learners=8).allows(short)
+    assert not choose(tmp_path, num_learners=8, codec_down="int4").allows(short)
 
 
 def test_a_short_run_keeps_its_interval_if_memory_or_a_held_layout_needs_it():
@@ -161,7 +169,7 @@ async def served(store, **flags):
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize(
-    ("why", "interval"), [("too little memory", 24), ("", 12), ("in a short run", 6)]
+    ("why", "interval"), [("too little memory", 24), ("", 12), ("a short run", 6)]
 )
 async def test_the_interval_of_the_first_join_lasts(why, interval, tmp_path, monkeypatch, caplog):
     caplog.set_level("INFO")
@@ -180,6 +188,7 @@ async def test_the_interval_of_the_first_join_lasts(why, interval, tmp_path, mon
         run = learner.settings
         await asyncio.to_thread(learner.__exit__, None, None, None)
     assert (run.recipe, run.sync_interval, run.num_fragments) == ("auto", interval, interval)
+    assert run.codec_up == run.codec_down == ("int2" if interval == 6 else "int4")
     assert why in caplog.text
     assert caplog.text.count("takes H") == 1
     assert Tape(store / "tape").settings == run
@@ -189,7 +198,7 @@ async def test_the_interval_of_the_first_join_lasts(why, interval, tmp_path, mon
     assert layout_from(description, before).num_fragments == min(18, interval)
     sent = messages.run_message(claim_of(1), description, before, proof=b"").run.settings_json
     for standby in (before, restarted):
-        messages.check_settings(sent, with_settled_interval(description, standby), ours())
+        messages.check_settings(sent, with_settled_values(description, standby), ours())
 
     assert of_recipe(restarted) == of_recipe(choose(store, listing(tmp_path)).run) == of_recipe(run)
     resumed = resolve_resumed({}, {}, None, tmp_path / "config.toml").run.value
@@ -268,7 +277,7 @@ def test_the_chart_keeps_a_stored_flattening_unless_it_names_finetune(
     assert choose(tmp_path, listing(tmp_path, **given)).run.outer_optimizer == optimizer
 
 
-def test_a_launched_synchronizer_claims_no_unsettled_interval(tmp_path):
+def test_a_launched_synchronizer_claims_no_unsettled_values(tmp_path):
     launched = resolve({}, {}, None, default_run_id="run")
     flags = {k: x for k, x in of_recipe(launched.run.value).items() if k not in launched.left_open}
     line = choose(tmp_path, **flags).notes[0][1]

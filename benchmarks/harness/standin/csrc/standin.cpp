@@ -33,6 +33,7 @@ static void register_operators() {
   Silence silence;
   c10::WarningUtils::WarningHandlerGuard silenced(&silence);
   auto& aten = *new Library(Library::IMPL, "aten", dispatch_key, __FILE__, __LINE__);
+  auto& autograd = *new Library(Library::IMPL, "aten", DispatchKey::AutogradCUDA, __FILE__, __LINE__);
   auto& c10d = *new Library(Library::IMPL, "c10d", DispatchKey::BackendSelect, __FILE__, __LINE__);
   auto& dispatcher = c10::Dispatcher::singleton();
   for (auto& each : dispatcher.getAllOpNames()) {
@@ -43,6 +44,10 @@ static void register_operators() {
       if (name.starts_with("aten::") && op->hasKernelForDispatchKey(dispatch_key) &&
           op->hasKernelForDispatchKey(composite_key(*op))) {
         aten.impl(name.c_str(), CppFunction::makeFromBoxedFunction<compose>());
+        // The fused backward kernel has no other form, so autograd must see the parts.
+        if (composite_key(*op) == DispatchKey::CompositeImplicitAutograd) {
+          autograd.impl(name.c_str(), CppFunction::makeFromBoxedFunction<compose>());
+        }
       }
     } else if (name.starts_with("c10d::")) {
       c10d.impl(name.c_str(), CppFunction::makeFromBoxedFunction<communicate>());
