@@ -3,6 +3,7 @@
 import gc
 import logging
 import math
+import multiprocessing
 import os
 import random
 import signal
@@ -27,6 +28,9 @@ pytest_plugins = [
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 # Tests fork loader workers, and some test file may import grpc before our packages can set this.
 os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
+
+# Otherwise each worker of a data loader imports torch, which takes seconds.
+multiprocessing.set_forkserver_preload(["torch", "learner_client", "synchronizer_server.server"])
 
 # At the default of 700 allocations, the garbage collector takes a tenth of the tests' CPU time.
 gc.set_threshold(10_000)

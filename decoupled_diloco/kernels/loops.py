@@ -5,22 +5,16 @@ processor. Only the payload of a NaN is unspecified. The loops work on one tile 
 take addresses, so that `machine_code` can call them without Numba. `backend` checks the sizes.
 """
 
-from typing import Any, Final
+from typing import Final
 
-import numpy as np
-from numba import njit
-from numpy import float32, float64, int8, int32, int64, uint8, uint16
+from numpy import float32, float64, int32, int64
 
 from decoupled_diloco.kernels.formats import TILE, Kind, Located
 from decoupled_diloco.kernels.lanes import (
     WIDTH,
     add_in_any_order,
     add_in_order,
-    bits_of,
     finish_streams,
-    from_bits,
-    if_less,
-    largest_of,
     load,
     new_tile,
     pointer_to,
@@ -29,214 +23,23 @@ from decoupled_diloco.kernels.lanes import (
     store,
     stream,
     to_doubles,
-    to_floats,
 )
-
-Lanes = Any
-Pointer = Any
-
-_SHORT_TILE: Final = 256
-"""Short tiles let the processor fetch several vectors from memory at once, while it computes."""
-
-_USUAL: Final = int64(Kind.INT4), int64(128)
-"""The default kind and block. With these as constants, LLVM decodes them in half of the time."""
-
-_MAGNITUDE: Final = 0x7FFFFFFF
-_HALF: Final = float32(0.5).view(int32)
-_ONE: Final = float32(1).view(int32)
-_INFINITY: Final = float32(np.inf).view(int32)
-_TINY: Final = np.finfo(float32).tiny
-_LARGEST_BF16: Final = float32(255 * 2.0**120)
-_ROUNDER: Final = 1.5 * 2**23
-"""A sum with this has no bits below the point, so its lowest bits hold the nearest integer."""
-_INT2_STEP: Final = 1.375
-"""The scale of INT2 over a block's mean magnitude. Normal values then have 1.98 bits of entropy."""
+from decoupled_diloco.kernels.shortcuts import is_usual_step, step_tile, take_shortcut
+from decoupled_diloco.kernels.tiles import (
+    SHORT_TILE,
+    Lanes,
+    Pointer,
+    compiled,
+    decode,
+    encode,
+    inlined,
+)
 
 _LOCATED: Final = "UniTuple(int64, 4)"
 _STATE: Final = "UniTuple(int64, 3)"
 
-_OPTIONS: Final = {
-    "error_model": "numpy",
-    "no_cfunc_wrapper": True,
-    "no_cpython_wrapper": True,
-    "_nrt": False,
-}
-"""With these, the code refers neither to Python nor to Numba's runtime."""
-_inlined: Final = njit(forceinline=True, **_OPTIONS)
-_called: Final = njit(**_OPTIONS)
 
-
-def _compiled(*arguments: str) -> Any:
-    return njit(f"({', '.join(arguments)})", **_OPTIONS)
-
-
-@_inlined
-def _from_bf16(word: int) -> Any:
-    return from_bits(int32(word << 16))
-
-
-@_inlined
-def _to_bf16(values: Lanes) -> Lanes:
-    """Rounds to nearest, ties to even."""
-    bits = bits_of(values)
-    rounded = (bits + 0x7FFF + ((bits >> 16) & 1)) >> 16
-    return if_less(repeat(_INFINITY), bits & _MAGNITUDE, 0x7FC0, rounded)
-
-
-@_inlined
-def _from_e3m0(levels: Lanes) -> Lanes:
-    sizes = if_less(levels, 0, levels * -1, levels)
-    return from_bits(if_less(sizes, 1, 0, ((sizes + 126) << 23) + (levels & ~_MAGNITUDE)))
-
-
-@_inlined
-def _to_e3m0(values: Lanes) -> Lanes:
-    sizes = bits_of(values) & _MAGNITUDE
-    # Half a mantissa carries into the exponent from 1.5 on, which gives the nearest power of two.
-    exponents = (if_less(sizes, _ONE, _ONE, sizes) + (1 << 22)) >> 23
-    levels = if_less(sizes, _HALF, 0, exponents - 126)
-    return if_less(bits_of(values), 0, levels * -1, levels)
-
-
-@_inlined
-def _decode_blocks(
-    kind: int, block: int, scales: Pointer, codes_at: int, num_blocks: int, tile: Pointer
-) -> None:
-    half = block // 2
-    levels = pointer_to(codes_at, int8)
-    pairs = pointer_to(codes_at, uint8)
-    for b in range(num_blocks):
-        scale = _from_bf16(scales[b])
-        first = b * block
-        if kind == Kind.INT8:
-            for i in range(0, block, WIDTH):
-                prefetch(levels, first + i)
-                store(tile, first + i, WIDTH, to_floats(load(levels, first + i, WIDTH)) * scale)
-            continue
-        prefetch(pairs, b * half)
-        # In the smallest block, each store has 8 lanes too many, which the next one replaces.
-        for i in range(0, half, WIDTH):
-            codes = load(pairs, b * half + i, half)
-            low = (codes & 15) - 8
-            high = (codes >> 4) - 8
-            if kind == Kind.E3M0:
-                store(tile, first + i, WIDTH, _from_e3m0(low) * scale)
-                store(tile, first + half + i, WIDTH, _from_e3m0(high) * scale)
-            else:
-                store(tile, first + i, WIDTH, to_floats(low) * scale)
-                store(tile, first + half + i, WIDTH, to_floats(high) * scale)
-
-
-@_called
-def _decode(vector: Located, at: int, count: int, tile: Pointer) -> Pointer:
-    """Returns ``count`` elements from index ``at`` on: in the tile, unless they are fp32."""
-    kind, log_block, scales_at, codes_at = vector
-    if kind == Kind.FP32:
-        return pointer_to(codes_at + 4 * at, float32)
-    if kind == Kind.BF16:
-        words = pointer_to(codes_at + 2 * at, uint16)
-        for i in range(0, count, WIDTH):
-            prefetch(words, i)
-            store(tile, i, WIDTH, from_bits(load(words, i, count - i) << 16))
-        return tile
-    scales = pointer_to(scales_at + 2 * (at >> log_block), uint16)
-    codes_at += at if kind == Kind.INT8 else at // 2
-    num_blocks = -(-count >> log_block)
-    if kind == _USUAL[0] and 1 << log_block == _USUAL[1]:
-        _decode_blocks(_USUAL[0], _USUAL[1], scales, codes_at, num_blocks, tile)
-    else:
-        _decode_blocks(kind, 1 << log_block, scales, codes_at, num_blocks, tile)
-    return tile
-
-
-@_inlined
-def _int2_scale(tile: Pointer, first: int, block: int, largest: float32) -> Any:
-    """Returns a block's scale.
-
-    It is at least INT4's scale, so no outlier is clipped. It is at most the largest magnitude, so a
-    block of equal magnitudes keeps them.
-    """
-    sums = repeat(float32(0))
-    for i in range(first, first + block, 8):
-        sums = sums + from_bits(bits_of(load(tile, i, WIDTH)) & _MAGNITUDE)
-    x = new_tile()
-    store(x, 0, WIDTH, sums)
-    total = ((x[0] + x[4]) + (x[2] + x[6])) + ((x[1] + x[5]) + (x[3] + x[7]))
-    wanted = total * float32(_INT2_STEP / block)
-    return max(min(wanted, largest, _LARGEST_BF16), largest / float32(7))
-
-
-@_inlined
-def _write_scale(kind: int, tile: Pointer, first: int, block: int, scales: Pointer, b: int) -> Any:
-    """Writes the scale of block ``b``, and returns what its elements are to be divided by."""
-    most = repeat(int32(0))
-    for i in range(first, first + block, WIDTH):
-        sizes = bits_of(load(tile, i, WIDTH)) & _MAGNITUDE  # As bits, NaN exceeds infinity.
-        most = if_less(most, sizes, sizes, most)
-    largest = from_bits(largest_of(most))
-    if not largest < np.inf:  # Level 0 times this scale decodes to NaN.
-        store(scales, b, 1, _to_bf16(repeat(largest)))
-        for i in range(first, first + block):
-            tile[i] = 0
-        return float32(1)
-    if kind == Kind.INT2:
-        scale = _int2_scale(tile, first, block, largest)
-    else:
-        scale = largest / float32(127 if kind == Kind.INT8 else 64 if kind == Kind.E3M0 else 7)
-    # Rounding changes a scale by 1/256 at most, which is less than half a level: none overflows.
-    store(scales, b, 1, _to_bf16(repeat(max(scale, _TINY))))
-    return _from_bf16(scales[b])
-
-
-@_called
-def _encode(vector: Located, at: int, count: int, tile: Pointer) -> None:
-    """Writes ``count`` elements from index ``at`` on. In the tile, it clears what becomes NaN."""
-    kind, log_block, scales_at, codes_at = vector
-    if kind == Kind.FP32:
-        floats = pointer_to(codes_at + 4 * at, float32)
-        for i in range(0, count, WIDTH):
-            prefetch(floats, i)
-            store(floats, i, count - i, load(tile, i, WIDTH))
-        return
-    if kind == Kind.BF16:
-        words = pointer_to(codes_at + 2 * at, uint16)
-        for i in range(0, count, WIDTH):
-            prefetch(words, i)
-            store(words, i, count - i, _to_bf16(load(tile, i, WIDTH)))
-        return
-    block = 1 << log_block
-    padded = (count + block - 1) & -block
-    for i in range(count, padded):
-        tile[i] = 0
-    # All scales come first, so that the processor need not wait for each in turn.
-    scales = pointer_to(scales_at + 2 * (at >> log_block), uint16)
-    divisors = new_tile()
-    for b in range(padded >> log_block):
-        divisors[b] = _write_scale(kind, tile, b * block, block, scales, b)
-    if kind == Kind.INT8:
-        levels = pointer_to(codes_at + at, int8)
-        for i in range(0, padded, WIDTH):
-            prefetch(levels, i)
-            scaled = load(tile, i, WIDTH) / divisors[i >> log_block]
-            store(levels, i, WIDTH, bits_of(scaled + _ROUNDER))
-        return
-    pairs = pointer_to(codes_at + at // 2, uint8)
-    half = block // 2
-    i = first = 0
-    while first < padded:
-        prefetch(pairs, i)
-        low = load(tile, first, WIDTH) / divisors[first >> log_block]
-        high = load(tile, first + half, WIDTH) / divisors[first >> log_block]
-        if kind == Kind.E3M0:
-            codes = _to_e3m0(low) + (_to_e3m0(high) << 4)
-        else:
-            codes = bits_of(low + _ROUNDER) + (bits_of(high + _ROUNDER) << 4)
-        store(pairs, i, half, codes + 0x88)
-        i += min(half, WIDTH)
-        first = i + (i & -half)
-
-
-@_inlined
+@inlined
 def _evaluate(
     num_terms: int,
     num_segments: int,
@@ -252,7 +55,7 @@ def _evaluate(
     spare = new_tile()
     for k in range(num_terms):
         vector = (vectors[4 * k], vectors[4 * k + 1], vectors[4 * k + 2], vectors[4 * k + 3])
-        values = _decode(vector, at, count, spare if k else tile)
+        values = decode(vector, at, count, spare if k else tile)
         segment = first_segment
         low = 0
         while low < count:
@@ -278,7 +81,7 @@ def _evaluate(
             segment += 1
 
 
-@_inlined
+@inlined
 def _add_squares(
     tile: Pointer,
     at: int,
@@ -324,7 +127,23 @@ def _add_squares(
     return left, right
 
 
-@_compiled(*["int64"] * 5, _LOCATED, *["int64"] * 4)
+@inlined
+def _tile_length(num_terms: int, vectors: Pointer, target: Located) -> int:
+    length = max(SHORT_TILE if vectors[0] == Kind.FP32 else TILE, 1 << target[1])
+    for k in range(num_terms):
+        length = max(length, 1 << vectors[4 * k + 1])
+    return int(length)
+
+
+@inlined
+def _write_residual(target: Located, residual_at: int, at: int, count: int, tile: Pointer) -> None:
+    values = decode(target, at, count, new_tile())
+    residual = pointer_to(residual_at + 4 * at, float32)
+    for i in range(0, count, WIDTH):
+        store(residual, i, count - i, load(tile, i, WIDTH) - load(values, i, count - i))
+
+
+@compiled(*["int64"] * 5, _LOCATED, *["int64"] * 4)
 def combine(
     num_terms: int,
     num_segments: int,
@@ -355,10 +174,8 @@ def combine(
     factors = pointer_to(factors_at, float32)
     ends = pointer_to(ends_at, int64)
     tile = new_tile()
-    spare = new_tile()
-    length = max(_SHORT_TILE if vectors[0] == Kind.FP32 else TILE, 1 << target[1])
-    for k in range(num_terms):
-        length = max(length, 1 << vectors[4 * k + 1])
+    terms = num_terms, num_segments, vectors, factors
+    length = _tile_length(num_terms, vectors, target)
     has_levels = num_terms == 1 and vectors[0] != Kind.E3M0
     block = 1 << vectors[1] if has_levels else 1
     squares = pointer_to(squares_at, float64)
@@ -368,21 +185,22 @@ def combine(
         count = min(length, stop - at)
         while ends[segment] <= at:
             segment += 1
+        is_whole = ends[segment] >= at + count
+        if is_whole and take_shortcut(terms, segment, target, residual_at, squares_at, at, count):
+            continue
         _evaluate(num_terms, num_segments, vectors, factors, ends, segment, at, count, tile)
         if squares_at:
             sums = _add_squares(
                 tile, at, count, num_segments, factors, ends, segment, block, squares, sums
             )
         else:
-            _encode(target, at, count, tile)
+            encode(target, at, count, tile)
         if residual_at:
-            values = _decode(target, at, count, spare)
-            residual = pointer_to(residual_at + 4 * at, float32)
-            for i in range(0, count, WIDTH):
-                store(residual, i, count - i, load(tile, i, WIDTH) - load(values, i, count - i))
+            _write_residual(target, residual_at, at, count, tile)
+    finish_streams()
 
 
-@_compiled("UniTuple(float64, 3)", "int64", _STATE, _LOCATED, _STATE, _LOCATED, "int64", "int64")
+@compiled("UniTuple(float64, 3)", "int64", _STATE, _LOCATED, _STATE, _LOCATED, "int64", "int64")
 def outer_step(
     numbers: tuple[float, float, float],
     is_nesterov: int,
@@ -399,16 +217,20 @@ def outer_step(
     spare = new_tile()
     learning_rate, mu, look_ahead = numbers
     flaws = repeat(float32(0))
-    length = max(_SHORT_TILE, 1 << gradient[1], 1 << update[1])
+    length = max(SHORT_TILE, 1 << gradient[1], 1 << update[1])
+    is_default = is_nesterov != 0 and is_usual_step(gradient, update)
     for at in range(start, stop, length):
         count = min(length, stop - at)
+        if is_default and count == SHORT_TILE:
+            flaws = flaws + step_tile(numbers, old, gradient, new, update, at)
+            continue
         published = pointer_to(old[0] + 4 * at, float32)
         residual = pointer_to(old[1] + 4 * at, float32)
         momentum = pointer_to(old[2] + 4 * at, float32)
         new_published = pointer_to(new[0] + 4 * at, float32)
         new_residual = pointer_to(new[1] + 4 * at, float32)
         new_momentum = pointer_to(new[2] + 4 * at, float32)
-        decoded = _decode(gradient, at, count, spare)
+        decoded = decode(gradient, at, count, spare)
         for i in range(0, count, WIDTH):
             prefetch(momentum, i)
             prefetch(residual, i)
@@ -420,8 +242,8 @@ def outer_step(
             stream(new_momentum, i, count - i, moved)
             store(exact, i, WIDTH, after)
             store(tile, i, WIDTH, after - before)
-        _encode(update, at, count, tile)
-        decoded = _decode(update, at, count, spare)
+        encode(update, at, count, tile)
+        decoded = decode(update, at, count, spare)
         for i in range(0, count, WIDTH):
             prefetch(published, i)
             prefetch(new_published, i)
@@ -434,7 +256,7 @@ def outer_step(
     return bool(add_in_any_order(0.0, to_doubles(flaws)) == 0)
 
 
-@_compiled(*["int64"] * 4)
+@compiled(*["int64"] * 4)
 def carry_over(values_at: int, pushed_at: int, published_at: int, count: int) -> None:
     """Turns the values into ``(values - pushed) + published``."""
     values = pointer_to(values_at, float32)
@@ -448,12 +270,17 @@ def carry_over(values_at: int, pushed_at: int, published_at: int, count: int) ->
         store(values, i, count - i, moved + load(published, i, count - i))
 
 
-@_compiled(*["int64"] * 3)
+@compiled(*["int64"] * 3)
 def copy(source_at: int, target_at: int, count: int) -> None:
-    """Copies ``count`` words of four bytes past the caches."""
+    """Copies ``count`` words of four bytes past the caches; at least 4 * `WIDTH`."""
     source = pointer_to(source_at, int32)
     target = pointer_to(target_at, int32)
-    for i in range(0, count, WIDTH):
-        prefetch(source, i)
+    # The processor reads ahead only within a page, so four places at once keep the memory busier.
+    # They lie an odd number of lines apart, or else they would compete for the same cache sets.
+    part = ((count // (4 * WIDTH) - 1) | 1) * WIDTH
+    for i in range(0, part, WIDTH):
+        for k in range(4):
+            stream(target, k * part + i, WIDTH, load(source, k * part + i, WIDTH))
+    for i in range(4 * part, count, WIDTH):
         stream(target, i, count - i, load(source, i, count - i))
     finish_streams()

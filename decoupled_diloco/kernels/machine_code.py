@@ -20,7 +20,14 @@ from decoupled_diloco.errors import DilocoError
 from decoupled_diloco.files import write_file
 
 _HERE: Final = Path(__file__).parent
-_SOURCES: Final = ("formats.py", "lanes.py", "loops.py", "machine_code.py")
+_SOURCES: Final = (
+    "formats.py",
+    "lanes.py",
+    "loops.py",
+    "machine_code.py",
+    "shortcuts.py",
+    "tiles.py",
+)
 _CHECKSUM_BYTES: Final = 32
 
 _AVX2: Final = ("avx2", "bmi", "bmi2", "f16c", "fma", "lzcnt", "movbe")

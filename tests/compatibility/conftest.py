@@ -3,11 +3,9 @@
 import fcntl
 import functools
 import os
-import platform
 from collections.abc import Callable
 
 import pytest
-import torch
 
 from tests.compatibility.versions import (
     NEWEST,
@@ -17,6 +15,7 @@ from tests.compatibility.versions import (
     TODAY,
     Source,
     extract_released,
+    is_platform,
     readings_of,
     releases_from,
 )
@@ -38,7 +37,7 @@ def readings(release) -> dict:
 def same_kernels(release) -> None:
     """Later releases were recorded on the platform of the last one with a finished run."""
     wanted = readings_of(min(release, NEWEST_WITH_RUN))["platform"]
-    if [platform.machine(), torch.__version__] != wanted:
+    if not is_platform(wanted):
         pytest.skip(f"the tapes replay bit for bit only with {wanted}")
 
 

@@ -2,11 +2,9 @@
 
 import contextlib
 import json
-import platform
 import shutil
 
 import pytest
-import torch
 from safetensors.torch import load_file
 
 from learner_client import load_published
@@ -15,7 +13,7 @@ from synchronizer_server.store import DiskStore
 from tests.compatibility import stored
 from tests.compatibility.record_logs import LOGGED, vector_digests
 from tests.compatibility.record_range_log import RANGE_LOG
-from tests.compatibility.versions import TODAY
+from tests.compatibility.versions import TODAY, is_platform
 from tests.support.learner.published_kit import tied_model
 from tests.support.synchronizer.store_scenario import RUN, states_in
 
@@ -66,7 +64,7 @@ def test_learner_state_has_the_versions_that_the_synchronizer_published():
 
 
 @pytest.mark.skipif(
-    [platform.machine(), torch.__version__] != READINGS["platform"],
+    not is_platform(READINGS["platform"]),
     reason=f"the tape replays bit for bit only with {READINGS['platform']}",
 )
 def test_tape_replays_bit_for_bit(tmp_path):

@@ -3,6 +3,7 @@
 import contextlib
 import json
 import os
+import platform
 import shutil
 import subprocess
 import sys
@@ -12,6 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
+import torch
 
 from benchmarks.harness.process import Process
 from benchmarks.harness.released import ROOT, extract, import_variables
@@ -151,3 +153,9 @@ def extract_released(release: str, folder: Path) -> Source:
 
 def copy_of(release: str, name: str, folder: Path) -> Path:
     return shutil.copytree(recorded(release) / name, folder / name)
+
+
+def is_platform(recorded: list[str]) -> bool:
+    """Whether this is the machine and the release of torch of a recording, in any build."""
+    machine, version = recorded
+    return platform.machine() == machine and torch.__version__.startswith(version.split("+")[0])

@@ -37,7 +37,6 @@ RUN = paper_settings(
     push_floor_s=2.0, replication="one",
 )  # fmt: skip
 PROCESSES = multiprocessing.get_context("forkserver")
-PROCESSES.set_forkserver_preload(["synchronizer_server.server"])
 
 
 def serve(settings: ServerSettings) -> None:

@@ -142,6 +142,20 @@ def test_sums_that_begin_in_fp32_or_bf16_equal_the_formulas(layout, kind, num_fl
         assert ours == theirs, (flavor, length)
 
 
+@pytest.mark.parametrize("flavor", FLAVORS)
+@pytest.mark.parametrize("kinds", ["fp32 fp32", "fp32 fp32 fp32", "fp32 int4", "int4"])
+def test_the_shortcuts_for_the_default_formats_equal_the_formulas(kinds, flavor):
+    rng = np.random.default_rng(4)
+    layouts = {"fp32": FORMATS[0], "int4": Format(Kind.INT4, 128)}
+    length = 3 * TILE + 300
+    ends = np.array([TILE + 700, length])
+    for factors, target in itertools.product(((1, 1, 1), (1, -1, 0.3)), layouts.values()):
+        vectors = [coded(rng, layouts[kind], length, flavor) for kind in kinds.split()]
+        terms = tuple(zip(vectors, (ONE * x for x in factors), strict=False))
+        ours, theirs = (combined(x, (terms, ONE, ends, 0, length), target, 1) for x in BOTH)
+        assert ours == theirs, (factors, target)
+
+
 @each_format
 def test_the_norms_of_one_vector_equal_the_formulas(layout):
     """Those of integer levels are summed block by block."""
@@ -217,6 +231,23 @@ def test_the_outer_step_equals_the_formulas(layout, form):
         assert results[0] == results[1], (flavor, length)
         outcomes.add(results[0][0])
     assert outcomes == {True, False}
+
+
+@pytest.mark.parametrize("flavor", FLAVORS)
+def test_the_shortcut_of_the_outer_step_equals_the_formulas(flavor):
+    rng = np.random.default_rng(5)
+    length = TILE + 300
+    old = tuple(awkward(rng, length, flavor) for _ in range(3))
+    gradient = coded(rng, Format(Kind.INT8, 128), length, flavor)
+    results = []
+    for kernels in BOTH:
+        new = tuple(np.full(offset + length, 7, np.float32)[offset:] for offset in (0, 1, 4))
+        update = blank(Format(Kind.INT4, 128), length, 1)
+        is_finite = kernels.outer_step(
+            old, gradient, OPTIMIZERS["nesterov"], 0, length, new, update
+        )
+        results.append((is_finite, contents(update), *map(canonical, new)))
+    assert results[0] == results[1]
 
 
 @pytest.mark.parametrize("flavor", FLAVORS)
