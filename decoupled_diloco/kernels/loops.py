@@ -24,7 +24,12 @@ from decoupled_diloco.kernels.lanes import (
     stream,
     to_doubles,
 )
-from decoupled_diloco.kernels.shortcuts import is_usual_step, step_tile, take_shortcut
+from decoupled_diloco.kernels.shortcuts import (
+    add_usual_terms,
+    is_usual_step,
+    step_tile,
+    take_shortcut,
+)
 from decoupled_diloco.kernels.tiles import (
     SHORT_TILE,
     Lanes,
@@ -82,6 +87,12 @@ def _evaluate(
 
 
 @inlined
+def _add_square(sums: Lanes, values: Lanes) -> Lanes:
+    doubles = to_doubles(values)
+    return sums + doubles * doubles
+
+
+@inlined
 def _add_squares(
     tile: Pointer,
     at: int,
@@ -109,11 +120,13 @@ def _add_squares(
         high = min(end, count)
         for i in range(low & -32, low):
             tile[i] = 0
-        for i in range(low & -32, high, 32):
-            values = to_doubles(load(tile, i, high - i))
-            left = left + values * values
-            values = to_doubles(load(tile, i + WIDTH, max(high - i - WIDTH, 0)))
-            right = right + values * values
+        for i in range(low & -32, high & -32, 32):
+            left = _add_square(left, load(tile, i, WIDTH))
+            right = _add_square(right, load(tile, i + WIDTH, WIDTH))
+        rest = high & 31
+        if rest:
+            left = _add_square(left, load(tile, high - rest, rest))
+            right = _add_square(right, load(tile, high - rest + WIDTH, max(rest - WIDTH, 0)))
         if end > count:
             break
         if is_exact:
@@ -188,7 +201,8 @@ def combine(
         is_whole = ends[segment] >= at + count
         if is_whole and take_shortcut(terms, segment, target, residual_at, squares_at, at, count):
             continue
-        _evaluate(num_terms, num_segments, vectors, factors, ends, segment, at, count, tile)
+        if not (is_whole and count == TILE and add_usual_terms(terms, segment, at, tile)):
+            _evaluate(num_terms, num_segments, vectors, factors, ends, segment, at, count, tile)
         if squares_at:
             sums = _add_squares(
                 tile, at, count, num_segments, factors, ends, segment, block, squares, sums

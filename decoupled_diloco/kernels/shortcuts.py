@@ -1,4 +1,4 @@
-"""The push, the update, the norm and the outer step of a whole tile in the default formats.
+"""The push, the update, the merge and the outer step of a whole tile in the default formats.
 
 Each has the bits of the general code in `loops`, which passes over a tile several times and leaves
 the memory idle meanwhile. *Usual* formats have blocks of 128.
@@ -137,6 +137,33 @@ def _add_usual_squares(vectors: Pointer, at: int, squares: Pointer, segment: int
             sums = sums + (low * low + high * high)
         total += add_in_any_order(0.0, to_doubles(sums)) * scale * scale
     squares[segment] = total
+    return True
+
+
+@inlined
+def add_usual_terms(
+    terms: tuple[int, int, Pointer, Pointer], segment: int, at: int, tile: Pointer
+) -> bool:
+    """Sets a whole tile within one segment to a sum; False unless all terms are the usual INT4."""
+    num_terms, num_segments, vectors, factors = terms
+    for k in range(num_terms):
+        if not _is_usual(vectors[4 * k], vectors[4 * k + 1], _INT4):
+            return False
+    for k in range(num_terms):
+        scales = pointer_to(vectors[4 * k + 2] + 2 * (at // _BLOCK), uint16)
+        pairs = pointer_to(vectors[4 * k + 3] + at // 2, uint8)
+        factor = factors[k * num_segments + segment]
+        last = factors[num_terms * num_segments + segment] if k + 1 == num_terms else float32(1)
+        for first in range(0, TILE, _BLOCK):
+            scale = from_bf16(scales[first // _BLOCK])
+            prefetch(pairs, first // 2)
+            for i in range(0, _HALF_BLOCK, WIDTH):
+                low, high = _usual_levels(pairs, first, i)
+                for j, levels in ((first + i, low), (first + _HALF_BLOCK + i, high)):
+                    total = levels * scale * factor
+                    if k:
+                        total = load(tile, j, WIDTH) + total
+                    store(tile, j, WIDTH, total * last if last != 1 else total)
     return True
 
 

@@ -30,6 +30,8 @@ SHORT_TILE: Final = 256
 
 _USUAL: Final = int64(Kind.INT4), int64(128)
 """The default kind and block. With these as constants, LLVM decodes them in half of the time."""
+_LOGGED: Final = int64(Kind.INT8), int64(7)
+"""Likewise for encoding the merged gradient: its kind, and the logarithm of its block."""
 
 _MAGNITUDE: Final = 0x7FFFFFFF
 _HALF: Final = float32(0.5).view(int32)
@@ -193,6 +195,15 @@ def encode(vector: Located, at: int, count: int, tile: Pointer) -> None:
             prefetch(words, i)
             store(words, i, count - i, _to_bf16(load(tile, i, WIDTH)))
         return
+    if kind == _LOGGED[0] and log_block == _LOGGED[1]:
+        _encode_blocks((_LOGGED[0], _LOGGED[1], scales_at, codes_at), at, count, tile)
+    else:
+        _encode_blocks(vector, at, count, tile)
+
+
+@inlined
+def _encode_blocks(vector: Located, at: int, count: int, tile: Pointer) -> None:
+    kind, log_block, scales_at, codes_at = vector
     block = 1 << log_block
     padded = (count + block - 1) & -block
     for i in range(count, padded):

@@ -143,7 +143,7 @@ def test_sums_that_begin_in_fp32_or_bf16_equal_the_formulas(layout, kind, num_fl
 
 
 @pytest.mark.parametrize("flavor", FLAVORS)
-@pytest.mark.parametrize("kinds", ["fp32 fp32", "fp32 fp32 fp32", "fp32 int4", "int4"])
+@pytest.mark.parametrize("kinds", ["fp32 fp32", "fp32 fp32 fp32", "fp32 int4", "int4", "int4 int4"])
 def test_the_shortcuts_for_the_default_formats_equal_the_formulas(kinds, flavor):
     rng = np.random.default_rng(4)
     layouts = {"fp32": FORMATS[0], "int4": Format(Kind.INT4, 128)}
