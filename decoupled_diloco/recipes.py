@@ -26,7 +26,7 @@ SHORT_RUN: Final[Mapping[str, Any]] = {
 }
 """They replace a recipe's values at the first join of a short run of `MANY_LEARNERS`.
 
-The link is not measured by then, so half the bits pay for merging twice as often.
+The link has not been measured yet, so int2 keeps the traffic the same although H is halved.
 """
 
 LONG_INTERVAL: Final[Mapping[str, int]] = {"sync_interval": 24, "num_fragments": 24}

@@ -31,7 +31,8 @@ def join(job: Job, replica: Replica) -> Member:
         recover=job.row.values.get("recover"),
         _environ={"DILOCO_SITE": RELAYED_SITE} if is_relayed else {},
     )
-    # The inner step is in C, so there is no optimizer to recognize, or to give with its tokens.
+    # The inner step is in C, so there is no optimizer. These lines supply what a script's optimizer
+    # and its ``tokens_per_step`` would tell the learner.
     components = learner._root._components
     tokens_per_step = job.row.batch(job.learner) * MODEL.sequence_length
     components._identity = replace(components._identity, tokens_per_step=tokens_per_step)

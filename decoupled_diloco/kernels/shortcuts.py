@@ -105,7 +105,7 @@ def _write_usual_scales(tile: Pointer, scales: Pointer, at: int) -> tuple[Any, A
 
 @inlined
 def _update_tile(vectors: Pointer, target_at: int, at: int) -> None:
-    """Writes a short tile of an fp32 term plus one in the usual INT4, in fp32."""
+    """Adds an update in the usual INT4 to a short tile of fp32, and writes the sum in fp32."""
     base = pointer_to(vectors[3], float32)
     scales = pointer_to(vectors[6], uint16)
     pairs = pointer_to(vectors[7], uint8)
@@ -203,7 +203,7 @@ def take_shortcut(
 
 @inlined
 def is_usual_step(gradient: Located, update: Located) -> bool:
-    """Whether the formats are those of `step_tile`."""
+    """Whether `step_tile` handles these formats."""
     return bool(
         _is_usual(gradient[0], gradient[1], _INT8) and _is_usual(update[0], update[1], _INT4)
     )

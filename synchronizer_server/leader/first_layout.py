@@ -67,7 +67,7 @@ def first_layout(
         why = "the hub has too little memory for the larger fragments"
         return replaced(LONG_INTERVAL, why, logging.WARNING)
     if settings.overlap < SHORT_RUN["num_fragments"]:
-        short = replaced(SHORT_RUN, "a short run of many learners gains by that, in int2")
+        short = replaced(SHORT_RUN, "a short run of many learners gains by it; it uses int2")
         tokens_per_step = tokens_per_step or _trainers_tokens(settings)
         gains = gains_from_short_interval(asdict(settings), tokens_per_step)
         is_held = fingerprint == short.layout.fingerprint != layout.fingerprint

@@ -48,14 +48,14 @@ def recipe_values(description: RunDescription | None) -> dict[str, Any]:
 def settled_values(
     description: RunDescription | None, values: Mapping[str, Any]
 ) -> Mapping[str, Any]:
-    """Returns the H, P and codecs that the first join has put in place of these settings'."""
+    """Returns the values that the first join has replaced: H, P and perhaps the codecs."""
     began = recipe_values(description).items()
     replacements = (LONG_INTERVAL, SHORT_RUN) if has_usual_interval(values) else ()
     return next((settled for settled in replacements if settled.items() <= began), {})
 
 
 def with_settled_values(description: RunDescription | None, settings: RunSettings) -> RunSettings:
-    """Returns the run's `settled_values` to a process that started before the first join."""
+    """Brings the settings of a process that started before the first join up to date."""
     return settings.with_values(settled_values(description, asdict(settings)))
 
 

@@ -277,7 +277,7 @@ def test_the_chart_keeps_a_stored_flattening_unless_it_names_finetune(
     assert choose(tmp_path, listing(tmp_path, **given)).run.outer_optimizer == optimizer
 
 
-def test_a_launched_synchronizer_claims_no_unsettled_values(tmp_path):
+def test_a_launched_synchronizer_claims_no_unsettled_interval(tmp_path):
     launched = resolve({}, {}, None, default_run_id="run")
     flags = {k: x for k, x in of_recipe(launched.run.value).items() if k not in launched.left_open}
     line = choose(tmp_path, **flags).notes[0][1]
