@@ -17,11 +17,10 @@ import sys
 import threading
 import time
 from collections import deque
-from collections.abc import Mapping
 from contextlib import closing, suppress
 from io import BufferedReader
 from pathlib import Path
-from typing import Final, cast
+from typing import Final
 
 from decoupled_diloco.config.fields import settings_of
 from decoupled_diloco.config.loading import ENV_PREFIX
@@ -37,7 +36,12 @@ from learner_client.config.command_line import split_command
 from learner_client.config.settings import LearnerSettings
 from learner_client.launcher.attempt import Attempt
 from learner_client.launcher.elastic import ElasticNode
-from learner_client.launcher.environment import EXIT_S, command_variables, setting_variables
+from learner_client.launcher.environment import (
+    EXIT_S,
+    command_variables,
+    setting_variables,
+    start_command,
+)
 from learner_client.launcher.machines import Machines
 from learner_client.launcher.old_island import wait_for_old_island
 from learner_client.launcher.output import failure_in, has_lost_rendezvous, spans_machines, tail_of
@@ -101,9 +105,7 @@ class StopSignals:
 def run_command(settings: LearnerSettings, given: frozenset[str]) -> int:
     """Runs ``settings.command`` to its end, forwards stop signals, and returns the exit code.
 
-    Args:
-        settings: with a learner id.
-        given: names of the settings that the user gave. They are passed on as variables.
+    The settings have a learner id. Those that the user has ``given`` are passed on as variables.
 
     Raises:
         UsageError: CONFIG_INVALID if the command cannot be started, CONFIG_CONFLICT if it ends
@@ -152,10 +154,10 @@ def _run_here(
 ) -> int:
     """Runs the command, and returns the verdict on this machine alone."""
     attempt = Attempt(None, _journal_of(settings))
-    command = split_command(settings.command)
-    process = _start(command, variables | machines.variables)
+    environ = variables | machines.variables
+    process = start_command("command", settings.command, environ, subprocess.PIPE)
     code, output = _supervise(process, settings.stop_timeout_s, machines, stopped)
-    has_remote_ranks = spans_machines(command, variables)
+    has_remote_ranks = spans_machines(split_command(settings.command), variables)
     progress = attempt.progress()
     if progress.is_over:
         machines.report_end_of_run()
@@ -248,20 +250,9 @@ def _variables(settings: LearnerSettings, given: frozenset[str]) -> dict[str, st
     )
 
 
-def _start(command: tuple[str, ...], variables: Mapping[str, str]) -> subprocess.Popen[bytes]:
-    try:
-        return subprocess.Popen(command, env=variables, stderr=subprocess.PIPE)
-    except OSError as error:
-        raise UsageError(
-            Reason.CONFIG_INVALID,
-            f"the command {command[0]!r} cannot be started ({error.strerror}); name a program that "
-            "is on PATH, as in: python train.py",
-        ) from error
-
-
-def _copy(source: object, lines: deque[bytes]) -> None:
+def _copy(source: BufferedReader, lines: deque[bytes]) -> None:
     """Copies the command's stderr to ours without delay, and keeps its last lines."""
-    while chunk := cast("BufferedReader", source).read1():
+    while chunk := source.read1():
         with suppress(OSError):  # The command would block if we stopped reading.
             sys.stderr.buffer.write(chunk)
             sys.stderr.buffer.flush()

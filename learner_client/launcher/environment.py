@@ -1,12 +1,15 @@
-"""The variables with which a launcher passes its settings to a learner."""
+"""Starts a user's command, and builds the variables that pass a launcher's settings to it."""
 
 import math
 import os
+import subprocess
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
 from decoupled_diloco.config.loading import ENV_PREFIX
+from decoupled_diloco.errors import Reason, UsageError
+from learner_client.config.command_line import split_command
 
 EXIT_S: Final = 2
 """Time for a script to exit once its stop timeout is over."""
@@ -43,3 +46,18 @@ def command_variables(
         variables |= setting_variables({"integration": integration})
         variables["PYTHONPATH"] = os.pathsep.join(filter(None, folders))
     return variables
+
+
+def start_command(
+    setting: str, command: str, variables: Mapping[str, str], stderr: int | None = None
+) -> subprocess.Popen[bytes]:
+    """Starts the command line in a setting. Raises UsageError (CONFIG_INVALID) if it cannot."""
+    words = split_command(command)
+    try:
+        return subprocess.Popen(words, env=variables, stderr=stderr)
+    except OSError as error:
+        raise UsageError(
+            Reason.CONFIG_INVALID,
+            f"the {setting} {words[0]!r} cannot be started ({error.strerror}); name a program "
+            "that is on PATH, as in: python script.py",
+        ) from error

@@ -59,7 +59,7 @@ def identified(settings: LearnerSettings) -> LearnerSettings:
             "that keeps one",
         )
     else:
-        learner_id = kept or certified or new_id()
+        learner_id = kept or certified or _new_id("learner")
     if path is not None and learner_id != kept:
         with storage_errors(path.parent, "creating"):
             path.parent.mkdir(parents=True, exist_ok=True)
@@ -70,9 +70,7 @@ def identified(settings: LearnerSettings) -> LearnerSettings:
 def enrolled(settings: LearnerSettings, *, has_address: bool) -> LearnerSettings:
     """Returns the settings with all that ``join_code`` provides; without one, as they are.
 
-    Args:
-        settings: with a learner id.
-        has_address: whether the user has given an address, which then replaces the code's.
+    They must have a learner id. With ``has_address``, the user's address replaces the code's.
 
     Raises:
         DilocoError: as `read_code` and `Enrollment.start`.
@@ -138,20 +136,15 @@ def _read(path: Path) -> str:
 # locks one folder until its process ends.
 
 
-def new_id(prefix: str = "learner") -> str:
-    """Returns a random learner id."""
+def _new_id(prefix: str) -> str:
     return f"{prefix}-{secrets.token_hex(_RANDOM_BYTES)}"
 
 
 def take_id(pool: Path, run_dir: Path, site: str, kept: str, prefix: str = "learner") -> str:
     """Locks the most suitable free id, or a new one if all are in use, and returns it.
 
-    Args:
-        pool: the shared folder.
-        run_dir: holds the journals of all learners that use the pool.
-        site: the learner's site.
-        kept: the id that this container had before; empty if it is new.
-        prefix: how a new id begins.
+    ``run_dir`` holds the journals of all learners that share the pool. ``kept`` is the id that this
+    container had before, if any, and a new id begins with ``prefix``.
 
     Raises:
         DilocoError: DISK_FULL or STORAGE_FAILED.
@@ -172,7 +165,7 @@ def take_id(pool: Path, run_dir: Path, site: str, kept: str, prefix: str = "lear
         pool.mkdir(parents=True, exist_ok=True)
         known = {x.name for x in pool.glob("[!.]*") if presence.is_dir(x)}
         known |= {kept, *(x.stem for x in journals.glob(_JOURNALS))} - {""}
-        new = [new_id(prefix) for _ in range(_NUM_NEW_IDS)]
+        new = [_new_id(prefix) for _ in range(_NUM_NEW_IDS)]
         for name in (*sorted(known, key=merit, reverse=True), *new):
             (pool / name).mkdir(exist_ok=True)
             # NFS shows other machines the lock of a file, but not that of a folder.

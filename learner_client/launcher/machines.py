@@ -77,8 +77,7 @@ class _Link:
 class Machines:
     """One launcher's view of its island's other machines. Without any, it changes nothing.
 
-    Args:
-        stopped: set once this launcher is asked to stop.
+    ``stopped`` is set once this launcher is asked to stop.
 
     Attributes:
         variables: tell the command's ranks how to reach this launcher.

@@ -49,13 +49,9 @@ class Verdict:
 
 
 def judge(code: int, failure: Failure, progress: AttemptProgress, *, is_stopped: bool) -> Verdict:
-    """Returns the verdict on a command that has ended.
+    """Returns the verdict on a command with this exit code, which is negative for a signal.
 
-    Args:
-        code: the command's exit code; negative for a signal.
-        failure: according to its output.
-        progress: according to its journal.
-        is_stopped: whether it was asked to stop. It is then not done, even if it exits with 0.
+    A command that ``is_stopped`` was asked to stop. It is then not done, even if it exits with 0.
     """
     if code == EXIT_OK and (progress.finished or progress.drained):
         return Verdict(EXIT_OK if progress.finished else EXIT_TOLD_TO_LEAVE)

@@ -134,14 +134,10 @@ def _read(path: Path | Url) -> bytes:
 
 
 def write_files(directory: Path | Url, contents: Mapping[str, objects.Blocks]) -> None:
-    """Writes files of a model, none of which appears before all are complete.
+    """Writes files of a model by name, none of which appears before all are complete.
 
     The index and the configurations describe the other files, so they appear last. The new weights
     replace all earlier ones, whether those were shards or an adapter.
-
-    Args:
-        directory: created where missing, or a folder in object storage.
-        contents: the blocks of each file, by name.
 
     Raises:
         DilocoError: DISK_FULL, STORAGE_FAILED, or an error of object storage.

@@ -53,12 +53,7 @@ class Follower:
     It waits for the synchronizer until the run is complete or ``stop`` is set. Its methods block,
     and raise `DilocoError` for a permanent failure. The caller must close it.
 
-    Args:
-        address: ``host:port``, one or several.
-        security: how connections are protected.
-        stop: is set when the process should end.
-        scratch: a folder that holds a large model in place of memory.
-        on_move: called on every switch to another synchronizer.
+    The arguments are those of ``Evaluator``.
     """
 
     def __init__(

@@ -70,7 +70,6 @@ class Targets:
 
     Args:
         model: as for `load_published`.
-        specs: the run's parameters.
         unshared: names of the frozen parameters whose values the run does not hold.
         takes_shards: whether a parameter may be a DTensor, of which this rank writes its part.
 

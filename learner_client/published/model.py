@@ -16,18 +16,15 @@ class PublishedModel:
     """A consistent cut of a run. Parameters are read one at a time, on demand.
 
     Args:
-        run_id: the run.
-        run_uid: tells it from other runs with that id.
+        run_uid: tells the run from others with its id.
         global_step: last committed global step of the cut.
-        layout: the run's layout.
         vectors: the published copy of each fragment.
         buffers: the run's persistent buffers; None where it holds none.
         unshared: names of the frozen parameters whose values the run does not hold.
         export_names: the first learner's `ExportNames` as JSON, if ``buffers`` has no newer.
 
     Attributes:
-        buffers: persistent buffers by name.
-        merged_buffers: names of those that the learners merge.
+        merged_buffers: names of the buffers that the learners merge.
         omitted_buffers: names of the persistent buffers that the learners could not share.
     """
 

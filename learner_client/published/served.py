@@ -30,11 +30,8 @@ def download(
 ) -> PublishedModel:
     """Downloads a consistent cut, which takes 4 bytes per parameter.
 
-    Args:
-        address: ``host:port``, one or several; the leader is asked.
-        security: how connections are protected.
-        timeout_s: for how long failed attempts are repeated, while no further fragment arrives.
-        scratch: a folder that holds a large model in place of memory.
+    Failed attempts are repeated until no further fragment has arrived for ``timeout_s``. The folder
+    ``scratch`` holds a large model in place of memory.
 
     Raises:
         DilocoError: the last failure, or one that no retry can help.

@@ -27,7 +27,6 @@ class Architecture:
 
     Attributes:
         folder: holds ``config.json`` and any weights.
-        vocab_size: number of token ids.
         sequence_length: maximum input length T, in tokens.
         has_weights: False if the model is initialized from a seed.
         images: always None, because these models read text.

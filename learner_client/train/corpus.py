@@ -97,10 +97,8 @@ class Corpus:
     """An opened corpus.
 
     Attributes:
-        info: the contents of ``corpus.json``.
         train: ``[num_tokens]`` token ids, a read-only memory map or the shards of an index.
         held_out: ``[num_held_out_tokens]`` token ids, a read-only memory map.
-        folder: the corpus folder.
     """
 
     info: CorpusInfo
@@ -133,14 +131,9 @@ def write_corpus(
 ) -> CorpusInfo:
     """Reads all sources and writes the corpus folder of a run. It continues an interrupted call.
 
-    Args:
-        sources: see ``list_sources``. If empty, the default corpus is used.
-        destination: the folder to create; its parents are created too.
-        tokenizer: makes the tokens. With the byte tokenizer, token shards set the vocabulary.
-        sequence_length: tokens per training sequence, to refuse a text that is too short.
-        on_progress: called as the files are read.
-        add_files: writes more into the folder before it appears.
-        **settings: see `CorpusOptions`.
+    Without ``sources`` (see ``list_sources``), it uses the default corpus. With the byte tokenizer,
+    token shards set the vocabulary. A text shorter than ``sequence_length`` tokens is refused. For
+    ``settings``, see `CorpusOptions`.
 
     Raises:
         UsageError: as ``plan_corpus`` and ``TokenReader``; CONFIG_CONFLICT when ``destination``
@@ -187,29 +180,27 @@ def write_corpus(
 def new_corpus(destination: Path) -> Iterator[Path]:
     """Yields a temporary folder that then becomes ``destination``. Raises like `write_corpus`."""
     with storage_errors(destination, "writing"):
-        _refuse_occupied(destination)
+        is_empty = presence.is_dir(destination) and not any(destination.iterdir())
+        if presence.exists(destination) and not is_empty:
+            raise UsageError(
+                Reason.CONFIG_CONFLICT,
+                f"{destination} already exists; a corpus is written once: open it, "
+                "or choose another folder",
+                path=destination,
+            )
         destination.parent.mkdir(parents=True, exist_ok=True)
         building = destination.with_name(f".{destination.name}.new")
         shutil.rmtree(building, ignore_errors=True)  # A killed process leaves it behind.
         building.mkdir()
         try:
             yield building
-            _publish(building, destination)
+            for path in (*building.rglob("*"), building):
+                fsync_path(path)
+            building.chmod(0o755)
+            os.rename(building, destination)
+            fsync_path(destination.parent)
         finally:
             shutil.rmtree(building, ignore_errors=True)
-
-
-def _refuse_occupied(destination: Path) -> None:
-    occupied = (
-        any(destination.iterdir()) if presence.is_dir(destination) else presence.exists(destination)
-    )
-    if occupied:
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
-            f"{destination} already exists; a corpus is written once: open it, "
-            "or choose another folder",
-            path=destination,
-        )
 
 
 def _tokenizer_for(tasks: Sequence[Task], tokenizer: Tokenizer) -> Tokenizer | None:
@@ -284,24 +275,13 @@ def _hash(folder: Path, info: CorpusInfo, index: ShardIndex | None) -> str:
     return digest.hexdigest()
 
 
-def _publish(building: Path, destination: Path) -> None:
-    for path in building.rglob("*"):
-        fsync_path(path)
-    fsync_path(building)
-    building.chmod(0o755)
-    os.rename(building, destination)
-    fsync_path(destination.parent)
-
-
 def open_corpus(
     folder: Path, expected_hash: str | None = None, *, cache_mb: float = CACHE_MB
 ) -> Corpus:
     """Opens and verifies a corpus folder. The shards of an index are verified as they are read.
 
-    Args:
-        folder: a folder that ``write_corpus`` wrote.
-        expected_hash: the run's corpus hash. None or empty skips the comparison.
-        cache_mb: memory for the blocks of an indexed corpus, in MB.
+    ``expected_hash`` is the run's corpus hash, if it has one. ``cache_mb`` is the memory for the
+    blocks of an indexed corpus, in MB.
 
     Raises:
         UsageError: DATA_MISSING when the folder or a file of it is missing, DATA_MISMATCH when

@@ -34,13 +34,8 @@ from learner_client.train.tokens.mixture import Mixture
 class ShardedBatches:
     """The endless batches of one shard.
 
-    Args:
-        corpus: the run's corpus.
-        shard: 0 to ``num_shards - 1``.
-        num_shards: planned learners of the run.
-        batch_size: sequences per batch, B.
-        sequence_length: tokens per sequence, T.
-        seed: shuffle seed. With the shard and the epoch, it determines the order.
+    ``shard`` is below ``num_shards``, the run's planned learners. The seed, the shard and the epoch
+    determine the order.
 
     Attributes:
         position: number of batches handed out so far. Set it to resume from another batch.
@@ -147,11 +142,7 @@ def leased_batches(
 
     That function also gives up a wait for a lease, and returns None once the data has ended.
 
-    Args:
-        corpus: the run's corpus.
-        data: leases of this learner.
-        trainer: has the batch's shape and the seed, which with the epoch determines the order.
-        data_length: the run's samples per epoch, or 0 if the first learner states them.
+    ``data_length`` is the run's samples per epoch, or 0 if the first learner states them.
 
     Raises:
         UsageError: CONFIG_CONFLICT if ``data_length`` differs from the corpus's number of windows.

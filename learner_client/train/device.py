@@ -68,13 +68,9 @@ def upload(batch: torch.Tensor, device: torch.device) -> torch.Tensor:
 
 
 def compute_precision(precision: str, device: torch.device) -> torch.autocast:
-    """Returns the context in which forward passes run.
+    """Returns the context in which forward passes run, for ``fp32`` or ``bf16``.
 
     Parameters, gradients and optimizer state stay fp32; ``bf16`` lets PyTorch's autocast
     compute matrix products and attention in bfloat16.
-
-    Args:
-        precision: ``fp32`` or ``bf16``.
-        device: where the model is.
     """
     return torch.autocast(device.type, dtype=torch.bfloat16, enabled=precision == "bf16")

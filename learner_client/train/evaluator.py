@@ -8,19 +8,19 @@ import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from functools import partial
 from typing import Final
 
 from decoupled_diloco import presence
 from decoupled_diloco.config.fields import settings_of
-from decoupled_diloco.errors import EXIT_OK, EXIT_TERMINATED, DilocoError, Reason, UsageError
+from decoupled_diloco.errors import EXIT_OK, EXIT_TERMINATED, DilocoError, Reason
 from decoupled_diloco.security.settings import SecuritySettings
 from decoupled_diloco.storage import objects
 from decoupled_diloco.telemetry.journal import Journal
 from decoupled_diloco.values.urls import Url
-from learner_client.config.command_line import split_command
 from learner_client.config.settings import EvaluatorSettings
 from learner_client.evaluator import Evaluator, PublishedCopy
-from learner_client.launcher.environment import setting_variables
+from learner_client.launcher.environment import setting_variables, start_command
 from learner_client.train.device import claim_device
 from learner_client.train.evaluate import EvaluationResult, evaluate
 from learner_client.train.export import export_model, upload_model
@@ -56,62 +56,50 @@ def run_beside(
         UsageError: CONFIG_INVALID if the command cannot be started.
         DilocoError: COMMAND_FAILED if it fails again after the export; the errors of ``export``.
     """
-    command = _Command(settings, stop)
+    names = ("address", "every", "run_dir", *(x.name for x in settings_of(SecuritySettings)))
+    values = {name: x for name in names if (x := getattr(settings, name))}
+    variables = {**os.environ, **setting_variables(values)}
+    start = partial(start_command, "evaluate_command", settings.evaluate_command, variables)
+    run_ended = threading.Event()
     with ThreadPoolExecutor(1) as pool:
-        running = pool.submit(command.supervise, command.start())
+        running = pool.submit(_supervise, start(), start, stop, run_ended)
         try:
             exit_code = export()
         except BaseException:
             stop.set()
             raise
         finally:
-            command.run_ended.set()
+            run_ended.set()
         running.result()
     return exit_code
 
 
-class _Command:
-    def __init__(self, settings: EvaluatorSettings, stop: threading.Event) -> None:
-        self._words = split_command(settings.evaluate_command)
-        names = ("address", "every", "run_dir", *(x.name for x in settings_of(SecuritySettings)))
-        values = {name: x for name in names if (x := getattr(settings, name))}
-        self._variables = {**os.environ, **setting_variables(values)}
-        self._stop = stop
-        self.run_ended = threading.Event()
-
-    def start(self) -> subprocess.Popen[bytes]:
-        try:
-            return subprocess.Popen(self._words, env=self._variables)
-        except OSError as error:
-            raise UsageError(
-                Reason.CONFIG_INVALID,
-                f"evaluate_command {self._words[0]!r} cannot be started ({error.strerror}); name a "
-                "program that is on PATH, as in: python evaluate.py",
-            ) from error
-
-    def supervise(self, process: subprocess.Popen[bytes]) -> None:
-        pause_s = _FIRST_PAUSE_S
-        is_last_try = False
-        while (code := self._wait(process)) != EXIT_OK and not self._stop.is_set():
-            if is_last_try:
-                raise DilocoError(
-                    Reason.COMMAND_FAILED,
-                    f"the model is exported, but evaluate_command ended with exit code {code}; "
-                    "its output above has the cause",
-                )
-            logger.error("evaluate_command ended with exit code %d; it starts again", code)
-            is_last_try = self.run_ended.wait(pause_s)
-            pause_s = min(2 * pause_s, _LONGEST_PAUSE_S)
-            if self._stop.is_set():
-                return
-            process = self.start()
-
-    def _wait(self, process: subprocess.Popen[bytes]) -> int:
-        while process.poll() is None:
-            if self._stop.wait(_POLL_S):
-                process.terminate()
-                break
-        return process.wait()
+def _supervise(
+    process: subprocess.Popen[bytes],
+    start: Callable[[], subprocess.Popen[bytes]],
+    stop: threading.Event,
+    run_ended: threading.Event,
+) -> None:
+    pause_s = _FIRST_PAUSE_S
+    is_last_try = False
+    while True:
+        while process.poll() is None and not stop.wait(_POLL_S):
+            pass
+        process.terminate()  # It does nothing to one that has ended.
+        if (code := process.wait()) == EXIT_OK or stop.is_set():
+            return
+        if is_last_try:
+            raise DilocoError(
+                Reason.COMMAND_FAILED,
+                f"the model is exported, but evaluate_command ended with exit code {code}; "
+                "its output above has the cause",
+            )
+        logger.error("evaluate_command ended with exit code %d; it starts again", code)
+        is_last_try = run_ended.wait(pause_s)
+        pause_s = min(2 * pause_s, _LONGEST_PAUSE_S)
+        if stop.is_set():
+            return
+        process = start()
 
 
 def _evaluate_and_export(
@@ -124,12 +112,7 @@ def _evaluate_and_export(
 ) -> int:
     """Measures the shipped trainer's model on held-out data, and exports the last copy.
 
-    Args:
-        setup: the run.
-        settings: settings of this process.
-        stop: set when the process is asked to stop.
-        metrics: receives one line per evaluation.
-        seed_known: True if an earlier evaluator process has recorded the initial model's result.
+    With ``seed_known``, an earlier evaluator process has recorded the initial model's result.
     """
     device = claim_device(settings.device)
     model = setup.build_model().to(device)

@@ -46,9 +46,7 @@ class LoadedModel:
 
     Attributes:
         model: the model in evaluation mode, on the CPU, in fp32.
-        config: the model's shape.
         tokenizer: the model's tokenizer, or None for a vision model or bare token ids.
-        metadata: the metadata passed to ``export_model``.
     """
 
     model: Model
@@ -75,11 +73,8 @@ def export_model(
     Each file is written atomically. ``config.json`` is written last and holds the tensors'
     checksum, so a half-written export is detected.
 
-    Args:
-        model: a preset or a Hugging Face model.
-        directory: created if missing. An older export in it is replaced.
-        tokenizer: saved beside the model, if it has one.
-        metadata: facts of the run (run id, global step, losses, ...), as JSON values.
+    An older export in ``directory`` is replaced. ``metadata`` holds facts of the run, such as its
+    id and its losses, as JSON values.
 
     Raises:
         DilocoError: DISK_FULL, STORAGE_FAILED.

@@ -24,20 +24,11 @@ def generate(
     top_k: int = 0,
     seed: int = 0,
 ) -> list[int]:
-    """Continues a prompt; equal arguments give equal tokens on the same device.
+    """Returns the ids that continue a prompt; equal arguments give equal ids on the same device.
 
     The model sees the last ``sequence_length`` tokens. Its training mode is restored afterwards.
-
-    Args:
-        model: the model.
-        prompt: at least one token id.
-        max_new_tokens: how many tokens to add.
-        temperature: 0 takes the likeliest token, 1 samples from the model's own distribution.
-        top_k: sample among the k likeliest tokens only; 0 for all.
-        seed: the sampling seed.
-
-    Returns:
-        The new token ids, without the prompt.
+    A ``temperature`` of 0 takes the likeliest token, and 1 samples from the model's own
+    distribution. ``top_k`` samples among so many of the likeliest tokens only, or with 0 among all.
 
     Raises:
         UsageError: CONFIG_INVALID for an empty prompt, a token outside of the vocabulary, or a

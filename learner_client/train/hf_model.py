@@ -24,10 +24,6 @@ class HFModel(nn.Module):
 
     The two share their submodules, so parameters keep their own names in the store and in exports.
     Dropout is always off, because a replay cannot reproduce a learner's random numbers.
-
-    Attributes:
-        config: vocabulary and sequence length.
-        inner: the model of transformers.
     """
 
     inner: Any

@@ -36,14 +36,7 @@ Batch = tuple[torch.Tensor, torch.Tensor]
 
 
 class Trainer:
-    """Trains one learner until the run is complete or the process is asked to stop.
-
-    Args:
-        setup: the run.
-        settings: settings of this process.
-        journal: receives one line per inner step.
-        stop: set when the process is asked to stop.
-    """
+    """Trains one learner until the run is complete or the process is asked to stop."""
 
     def __init__(
         self, setup: Setup, settings: LearnerSettings, journal: LearnerJournal, stop: StopRequest
@@ -62,11 +55,7 @@ class Trainer:
         self._num_skipped = 0
 
     def run(self) -> int:
-        """Joins, trains, leaves; returns the exit code.
-
-        Raises:
-            DilocoError: the learner cannot join the run, or cannot continue in it.
-        """
+        """Joins, trains and leaves. Returns the exit code, and raises like `train`."""
         settings = self._settings
         if isinstance(settings.snapshots, Url):
             objects.check_writable(settings.snapshots)
@@ -157,11 +146,9 @@ class Trainer:
 
 
 def train(settings: LearnerSettings, stop: StopRequest) -> int:
-    """Runs one learner of the shipped trainer and returns the exit code.
+    """Runs one learner of the shipped trainer, whose id is settled, and returns the exit code.
 
-    Args:
-        settings: settings of this process, with an id (``identity.identified``).
-        stop: set when the process is asked to stop. The current inner step is finished first.
+    Once ``stop`` is set, it finishes the current inner step.
 
     Raises:
         DilocoError: the learner cannot join the run, or cannot continue in it.

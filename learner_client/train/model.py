@@ -53,16 +53,7 @@ def _rotary_tables(config: ModelConfig) -> tuple[Tensor, Tensor]:
 
 
 class Transformer(nn.Module):
-    """The language model.
-
-    Tied embeddings are one parameter used twice: there is no ``lm_head`` then.
-
-    Args:
-        config: its shape.
-
-    Attributes:
-        config: its shape.
-    """
+    """The language model. With tied embeddings, it has no ``lm_head``."""
 
     def __init__(self, config: ModelConfig) -> None:
         super().__init__()
@@ -89,9 +80,6 @@ class VisionTransformer(nn.Module):
 
     Positions are learned, and the mean over the patches stands in for a class token
     (arXiv 2205.01580).
-
-    Attributes:
-        config: its shape.
     """
 
     def __init__(self, config: ModelConfig) -> None:

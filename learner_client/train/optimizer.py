@@ -24,11 +24,7 @@ def learning_rate_at(global_step: float, settings: TrainSettings) -> float:
     The clock is the latest known global step, interpolated by local steps. Learners therefore stay
     in phase, and one that joins late does not warm up again.
 
-    Args:
-        global_step: the estimate, at least 0; the schedule stays at its end beyond
-            ``total_global_steps``.
-        settings: ``learning_rate``, ``warmup_steps``, ``total_global_steps``,
-            ``min_learning_rate_ratio``.
+    Beyond ``total_global_steps``, the schedule stays at its end.
     """
     if global_step < settings.warmup_steps:
         return settings.learning_rate * (global_step + 1.0) / (settings.warmup_steps + 1.0)
@@ -42,10 +38,8 @@ def learning_rate_at(global_step: float, settings: TrainSettings) -> float:
 class RunSchedule:
     """`learning_rate_at` for a position in a run, or in a branch with a schedule of its own.
 
-    Args:
-        settings: the trainer's, whose length counts the parent's steps.
-        run: the run's.
-        branch_step: the global step at which it branched from its parent, or 0.
+    The length in ``settings`` counts the parent's steps. ``branch_step`` is 0 in a run that is no
+    branch.
     """
 
     def __init__(self, settings: TrainSettings, run: RunSettings, branch_step: int = 0) -> None:
@@ -95,9 +89,6 @@ def build_optimizer(model: nn.Module, settings: TrainSettings) -> Optimizer:
 
     Muon takes the matrices of attention, feed-forward layers and experts. Its updates are scaled
     to the size of AdamW's (arXiv 2502.16982), so that both share learning rate and weight decay.
-
-    Raises:
-        UsageError: CONFIG_INVALID for Muon if this PyTorch version lacks it.
     """
     hidden = _muon_parameters(model) if settings.inner_optimizer == "muon" else []
     taken = set(hidden)

@@ -37,8 +37,7 @@ _Documented = ast.Module | ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef
 def python_docs(folder: Path | None = None) -> Iterator[str]:
     """Yields the documents of the default corpus: one per topic, one per module.
 
-    Args:
-        folder: a standard library folder. Defaults to that of this Python.
+    ``folder`` is a standard library, by default that of this Python.
 
     Raises:
         UsageError: DATA_MISSING when this Python carries no sources.

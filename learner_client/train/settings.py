@@ -170,11 +170,7 @@ class TrainSettings:
 
     @classmethod
     def from_mapping(cls, values: Mapping[str, Any]) -> TrainSettings:
-        """Builds settings from a mapping. Missing settings take their defaults.
-
-        Raises:
-            UsageError: as ``from_json``.
-        """
+        """Like `from_json`, for values that are already parsed."""
         return from_table(cls, values, "training settings")
 
 

@@ -16,14 +16,7 @@ from learner_client.train.tokens.cache import CACHE_MB
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Setup:
-    """A run's settings, corpus and model shape.
-
-    Attributes:
-        run: settings of the run, as served.
-        trainer: settings of the trainer, as served.
-        corpus: the run's corpus.
-        config: the model's shape.
-    """
+    """A run's settings as they are served, its corpus and its model's shape."""
 
     run: RunSettings
     trainer: TrainSettings

@@ -96,10 +96,8 @@ def _write_config(folder: Path, config: Mapping[str, Any]) -> None:
 class HFTokenizer:
     """A tokenizer of the ``tokenizers`` library, read from its ``tokenizer.json``.
 
-    Args:
-        path: the file.
-        companions: paths of ``tokenizer_config.json`` and the like, by name. By default, those
-            beside a file that is called ``tokenizer.json``.
+    ``companions`` has the paths of ``tokenizer_config.json`` and the like, by name. By default,
+    they are those beside a file that is called ``tokenizer.json``.
 
     Attributes:
         name: ``hf:`` and the SHA-256 of the file.
@@ -237,11 +235,7 @@ def build_tokenizer(setting: str) -> Tokenizer:
 
 
 def load_tokenizer(name: str, folder: Path) -> Tokenizer | None:
-    """Rebuilds a tokenizer saved beside a corpus or a model.
-
-    Args:
-        name: the ``name`` it had. If it is empty, there was none and None is returned.
-        folder: where ``Tokenizer.save`` wrote.
+    """Rebuilds the tokenizer that `save` wrote beside a corpus or a model; None without a name.
 
     Raises:
         UsageError: CONFIG_INVALID (see ``HFTokenizer``), DATA_MISMATCH when the file in

@@ -25,8 +25,6 @@ class ListedFile:
     """A file to read.
 
     Attributes:
-        file: the file.
-        format: its format.
         source: the number of the source that gave it.
         holds_ids: True for a token shard, and for records of token ids.
         layout: where the ids of a token shard are.
@@ -44,7 +42,6 @@ class Listing:
     """The files of all sources.
 
     Attributes:
-        listed_files: the files to read, in order.
         skipped: the reason for each file that is left out, by name.
         warnings: doubts about the choice of files.
     """

@@ -28,7 +28,6 @@ class Reading:
 
     Attributes:
         tokenizer: None if all files hold token ids.
-        text_field: the field of a record that holds the text.
         max_bad_fraction: see `Summary.check_bad_records`.
         pieces_at_once: pieces of a plain text that the tokenizer's threads get together.
     """
@@ -49,10 +48,6 @@ class TokenReader:
 
     Without such a token, a blank line follows each record and each file. These bytes never change,
     so machines that prepare their own copy of a run's corpus agree on its hash.
-
-    Attributes:
-        summary: what was read so far.
-        highest: the highest id so far.
     """
 
     def __init__(self, reading: Reading, on_bytes: OnBytes | None = None) -> None:

@@ -77,11 +77,7 @@ def read_records(
 ) -> Generator[str | Ids | BadRecord]:
     """Yields the text of each record, or its token ids without padding.
 
-    Args:
-        file: the file.
-        file_format: JSON, CSV, Parquet or Arrow.
-        text_field: name of the field or column. Dots lead into nested records.
-        on_bytes: reports progress.
+    The format is JSON, CSV, Parquet or Arrow. Dots in ``text_field`` lead into nested records.
 
     Raises:
         UsageError: DATA_EMPTY if the records lack the field, DATA_BINARY if the file is damaged

@@ -40,13 +40,7 @@ _FAMILIES_SHOWN: Final = 8
 
 
 class Selection:
-    """The choice among the files of one source.
-
-    Args:
-        source: the folder or pattern, for messages.
-        files: its files, by their path below the folder.
-        text_field: the field of a record that holds the text.
-        split: the part of the dataset that is wanted.
+    """The choice of a ``split`` among the files of a folder or pattern, which ``source`` names.
 
     Attributes:
         formats: the format of each chosen file, by path.

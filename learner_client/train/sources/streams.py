@@ -12,7 +12,6 @@ import posixpath
 import re
 import shutil
 import tempfile
-import zlib
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
@@ -20,7 +19,6 @@ from pathlib import PurePosixPath
 from typing import IO, Any, Final
 
 import tenacity
-import zstandard
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.text import without_credentials
@@ -36,8 +34,8 @@ FIRST_CONTACT_S: Final = 5.0
 _COMPRESSED_SUFFIXES: Final = frozenset({".gz", ".gzip", ".bz2", ".xz", ".zst", ".zstd"})
 _BUFFER_BYTES: Final = 1 << 16
 _HEAD_BYTES: Final = 1 << 16
-_ZSTD_INPUT_BYTES: Final = 1 << 11
-"""Bounds the output of one call, which can be 32,768 times as large."""
+_ZSTD_WINDOW_LOG: Final = 31
+"""The largest window, which ``zstd --long=31`` uses. By default, the library refuses it."""
 _REVISION_KEYS: Final = ("ETag", "etag", "generation", "blob_id", "mtime", "created")
 _PASSING: Final = frozenset(
     {
@@ -350,7 +348,9 @@ class IncompleteFileError(UsageError):
 def _decompression_errors(name: str) -> Iterator[None]:
     try:
         yield
-    except (OSError, EOFError, zlib.error, lzma.LZMAError, zstandard.ZstdError) as error:
+    except DilocoError:
+        raise
+    except Exception as error:  # Each decompressor has an error class of its own.
         raise IncompleteFileError(name, str(error)) from error
 
 
@@ -364,7 +364,10 @@ def _decompressor(stream: Any) -> Any:  # noqa: ANN401 - file objects without a 
     if magic.startswith(b"\xfd7zXZ\0"):
         return lzma.LZMAFile(stream)
     if re.match(rb"\x28\xb5\x2f\xfd|[\x50-\x5f]\x2a\x4d\x18", magic):
-        return _ZstdFile(stream)
+        from compression import zstd  # noqa: PLC0415 - a Python that was built from source may lack it
+
+        options: dict[int, int] = {zstd.DecompressionParameter.window_log_max: _ZSTD_WINDOW_LOG}
+        return zstd.ZstdFile(stream, options=options)
     return None
 
 
@@ -394,25 +397,3 @@ class _Reader(io.RawIOBase):
         if self._on_bytes:
             self._on_bytes(len(content))
         return len(content)
-
-
-class _ZstdFile(io.RawIOBase):
-    """Reads Zstandard frames. The library's own reader ends silently where a file is cut off."""
-
-    def __init__(self, stream: IO[bytes]) -> None:
-        self._stream = stream
-        self._decompressor = zstandard.ZstdDecompressor(max_window_size=1 << 31)
-        self._frame = self._decompressor.decompressobj()
-        self._pending = io.BytesIO()
-
-    def read(self, size: int = -1) -> bytes:
-        while not (content := self._pending.read(size)):
-            compressed = self._frame.unused_data or self._stream.read(_ZSTD_INPUT_BYTES)
-            if not compressed:
-                if self._frame.eof:
-                    return b""
-                raise EOFError("it ends inside a Zstandard frame")
-            if self._frame.eof:
-                self._frame = self._decompressor.decompressobj()
-            self._pending = io.BytesIO(self._frame.decompress(compressed))
-        return content

@@ -25,7 +25,6 @@ class FileSummary:
     """The contribution of one file.
 
     Attributes:
-        name: its path or URL.
         format: the value of its `Format`.
         num_documents: its good records; 1 for plain text or a token shard.
         num_tokens: its tokens, separators included.

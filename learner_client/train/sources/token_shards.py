@@ -40,7 +40,6 @@ class ShardLayout:
     """Where the ids of a shard are.
 
     Attributes:
-        dtype: type of an id.
         offset: bytes before the first id.
         num_tokens: the count in the header or index, or None without either.
     """

@@ -32,12 +32,7 @@ _Key = tuple[int, int]
 
 
 class CachedTokens:
-    """The training tokens of all shards. The least recently used blocks leave the cache.
-
-    Args:
-        index: the shards.
-        cache_mb: memory for blocks, in MB.
-    """
+    """The training tokens of all shards, of which ``cache_mb`` megabytes stay in memory."""
 
     def __init__(self, index: ShardIndex, cache_mb: float = CACHE_MB) -> None:
         self.index = index
@@ -56,9 +51,7 @@ class CachedTokens:
     def read(self, ranges: Sequence[range], give_up: Callable[[], bool]) -> Ids | None:
         """Returns the ids of all ranges in a row, as int64. It waits for blocks that are missing.
 
-        Args:
-            ranges: the numbers of the tokens.
-            give_up: polled while waiting. If it returns True, this call returns None.
+        It polls ``give_up`` while it waits, and returns None if that is true.
 
         Raises:
             DilocoError: as `ShardIndex.read_block`.

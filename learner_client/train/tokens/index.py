@@ -29,7 +29,6 @@ class ShardIndex:
     """The shards of a corpus. It is thread-safe.
 
     Attributes:
-        folder: the corpus folder.
         shards: ordered by source.
         shares: the fraction of the samples that each source gives.
     """

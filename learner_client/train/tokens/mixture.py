@@ -87,12 +87,7 @@ def windows_by_source(index: ShardIndex, sequence_length: int, at_least: int = 1
 class Mixture:
     """Maps the running number of a sample to its window, and has the cache read ahead.
 
-    Args:
-        tokens: the corpus.
-        sequence_length: tokens per window.
-        seed: shuffle seed.
-        shard: this learner's part of every source's epoch.
-        num_shards: number of such parts.
+    Every source's epoch has ``num_shards`` parts, of which this learner reads ``shard``.
 
     Raises:
         UsageError: DATA_EMPTY if a source has fewer windows than there are shards.

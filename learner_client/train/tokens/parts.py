@@ -26,14 +26,7 @@ PART_BYTES: Final = 1 << 25
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Part:
-    """The result of a `Task`.
-
-    Attributes:
-        shard: the tokens.
-        digests: those of its blocks, in hexadecimal.
-        highest: the highest id.
-        summary: the files that were read.
-    """
+    """The result of a `Task`, with its blocks' digests in hexadecimal and its highest id."""
 
     shard: TokenShard
     digests: str
@@ -43,12 +36,7 @@ class Part:
 
 @dataclass(frozen=True, slots=True)
 class Task:
-    """Consecutive files of one source.
-
-    Attributes:
-        listed_files: the files.
-        avoids_copy: True for a single token shard that stays where it is, if it can.
-    """
+    """Consecutive files of one source. With ``avoids_copy``, one token shard that may stay put."""
 
     listed_files: list[ListedFile]
     avoids_copy: bool

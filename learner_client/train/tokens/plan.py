@@ -74,7 +74,6 @@ class Plan:
     """The work that makes a corpus.
 
     Attributes:
-        train: the files to train on.
         held_out: the files to evaluate on, if they are separate.
         shares: each source's fraction of the samples; empty without weights.
         is_indexed: whether the tokens stay in shards.

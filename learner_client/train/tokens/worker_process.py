@@ -57,8 +57,7 @@ class WorkerProcess:
         assert self._process.stdin is not None
         self._requests = self._process.stdin
         tokenizer = reading.tokenizer.name if reading.tokenizer else ""
-        _send(self._requests, tokenizer)
-        _send(self._requests, dataclasses.replace(reading, tokenizer=None))
+        _send(self._requests, [tokenizer, dataclasses.replace(reading, tokenizer=None)])
 
     def run(self, task: Task, on_bytes: OnBytes) -> None:
         """Runs a task. Raises like `run_task`, and UNAVAILABLE if the worker dies."""
@@ -120,26 +119,22 @@ def _receive(requests: queue.SimpleQueue[bytes]) -> None:
 
 
 def _serve(requests: queue.SimpleQueue[bytes], replies: IO[bytes], folder: Path) -> None:
-    tokenizer = load_tokenizer(json.loads(requests.get()), folder)
-    reading = Reading(**json.loads(requests.get()) | {"tokenizer": tokenizer})
-    while True:
-        task = _decode_task(requests.get())
-        run_task(task, reading, folder, _make_reporter(replies))
-        _send(replies, ["done"])
-
-
-def _make_reporter(replies: IO[bytes]) -> OnBytes:
-    """Reports progress in large steps. A message for each read would cost more than the read."""
+    tokenizer, fields = json.loads(requests.get())
+    reading = Reading(**fields | {"tokenizer": load_tokenizer(tokenizer, folder)})
     num_unreported = 0
 
     def report(num_bytes: int) -> None:
+        """Reports in large steps. A message for each read would cost more than the read."""
         nonlocal num_unreported
         num_unreported += num_bytes
         if num_unreported >= _PROGRESS_BYTES:
             _send(replies, ["progress", num_unreported])
             num_unreported = 0
 
-    return report
+    while True:
+        run_task(_decode_task(requests.get()), reading, folder, report)
+        num_unreported = 0
+        _send(replies, ["done"])
 
 
 def _main() -> None:

@@ -8,11 +8,11 @@ is complete, or when a small job fails.
 
 import dataclasses
 import math
-import queue
 import shutil
-from collections.abc import Callable, Iterator, Sequence
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import FIRST_EXCEPTION, ThreadPoolExecutor, wait
-from contextlib import ExitStack, closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -22,13 +22,15 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.files import storage_errors
 from learner_client.train.sources.reading import Reading
 from learner_client.train.sources.streams import OnBytes
-from learner_client.train.tokenizer import ByteTokenizer, HFTokenizer
+from learner_client.train.tokenizer import HFTokenizer
 from learner_client.train.tokens import parts
 from learner_client.train.tokens.parts import Part, Task, finished_part, run_task
 from learner_client.train.tokens.worker_process import WorkerProcess
 
 OnProgress = Callable[[int, int], None]
 """Receives the stored bytes that were read so far, and the size of all files."""
+
+_Run = Callable[[Task, OnBytes], None]
 
 _PROGRESS_EVERY_S: Final = 0.2
 _MAX_PIECES_AT_ONCE: Final = 8
@@ -59,69 +61,52 @@ def run_tasks(
     tasks: Sequence[Task], reading: Reading, folder: Path, on_progress: OnProgress
 ) -> list[Part]:
     """Returns the result of each task. Raises like `run_task`."""
-    pending = [x for x in tasks if finished_part(x, reading, folder) is None]
-    total = sum(x.size for x in tasks)
-    before = total - sum(x.size for x in pending)
+    pending = {n: x for n, x in enumerate(tasks) if finished_part(x, reading, folder) is None}
+    done = [0 if number in pending else task.size for number, task in enumerate(tasks)]
+    total = sum(task.size for task in tasks)
     cores = usable_cores()
-    # A worker cannot rebuild a tokenizer of the caller's own class.
-    is_portable = type(reading.tokenizer) in {ByteTokenizer, HFTokenizer, type(None)}
-    num_workers = min(cores, len(pending)) if is_portable and _is_large(pending) else 1
-    threads = cores // num_workers
-    reading = dataclasses.replace(reading, pieces_at_once=min(threads, _MAX_PIECES_AT_ONCE))
+    num_workers = min(cores, len(pending)) if _is_large(pending.values()) else 1
+    pieces_at_once = min(cores // num_workers, _MAX_PIECES_AT_ONCE)
+    reading = dataclasses.replace(reading, pieces_at_once=pieces_at_once)
+    waiting = deque([*pending.items(), *[None] * num_workers])  # Each None ends one worker.
+
+    def report() -> None:
+        on_progress(sum(done), total)
+
+    def count(number: int, num_bytes: int) -> None:
+        done[number] = min(done[number] + num_bytes, tasks[number].size)
+        if num_workers == 1:
+            report()
+
+    def feed(run: _Run) -> None:
+        for number, task in iter(waiting.popleft, None):
+            run(task, partial(count, number))
+            count(number, task.size)  # The unused columns of a table are never read.
+
     if num_workers > 1:
-        _run_in_workers(
-            pending, reading, folder, num_workers, lambda x: on_progress(before + x, total)
-        )
+        _feed_workers(feed, reading, folder, num_workers, report)
     else:
-        for task in pending:
-            run = partial(run_task, task, reading, folder)
-            _run_counted(run, task.size, before, lambda x: on_progress(x, total))
-            before += task.size
+        feed(lambda task, on_bytes: run_task(task, reading, folder, on_bytes))
     results = [part for x in tasks if (part := finished_part(x, reading, folder))]
     if len(results) < len(tasks):
         raise DilocoError(Reason.STORAGE_FAILED, f"files vanished from {folder}; prepare again")
     return results
 
 
-def _is_large(tasks: Sequence[Task]) -> bool:
+def _is_large(tasks: Iterable[Task]) -> bool:
     return sum(x.size for x in tasks) >= parts.PART_BYTES
 
 
-def _run_counted(
-    run: Callable[[OnBytes], None], size: int, done: int, report: Callable[[int], None]
-) -> None:
-    end = done + size
-
-    def advance(num_bytes: int) -> None:
-        nonlocal done
-        done = min(done + num_bytes, end)
-        report(done)
-
-    run(advance)
-    report(end)  # The unused columns of a table are never read.
-
-
-def _run_in_workers(
-    tasks: Sequence[Task],
+def _feed_workers(
+    feed: Callable[[_Run], None],
     reading: Reading,
     folder: Path,
     num_workers: int,
-    report: Callable[[int], None],
+    report: Callable[[], None],
 ) -> None:
     if isinstance(reading.tokenizer, HFTokenizer):
         with storage_errors(folder, "writing"):
             reading.tokenizer.save(folder)
-    done = [0] * len(tasks)
-    waiting: queue.SimpleQueue[tuple[int, Task]] = queue.SimpleQueue()
-    for numbered in enumerate(tasks):
-        waiting.put(numbered)
-
-    def feed(worker: WorkerProcess) -> None:
-        with suppress(queue.Empty):
-            while True:
-                number, task = waiting.get_nowait()
-                record = partial(done.__setitem__, number)
-                _run_counted(partial(worker.run, task), task.size, 0, record)
 
     num_threads = math.ceil(usable_cores() / num_workers)
     # The workers are killed first, which ends the threads, and only then are the pipes closed.
@@ -130,9 +115,9 @@ def _run_in_workers(
         for _ in range(num_workers):
             worker = pipes.enter_context(closing(WorkerProcess(reading, folder, num_threads)))
             kills.callback(worker.kill)
-            running.add(threads.submit(feed, worker))
+            running.add(threads.submit(feed, worker.run))
         while running:
             finished, running = wait(running, _PROGRESS_EVERY_S, FIRST_EXCEPTION)
             for future in finished:
                 future.result()
-            report(sum(done))
+            report()

@@ -26,6 +26,7 @@ READING = Reading(tokenizer=ByteTokenizer(), text_field="text", max_bad_fraction
 PARENT = """
 import pathlib, sys
 from learner_client.train.tokens.workers import *
+from learner_client.train.tokenizer import ByteTokenizer
 from learner_client.train.sources.formats import Format
 from learner_client.train.sources.listing import ListedFile
 from learner_client.train.sources.streams import DataFile
@@ -82,15 +83,6 @@ def test_workers_give_the_same_corpus(texts, tmp_path, monkeypatch):
     assert progress == sorted(progress)
     assert progress[-1] == (1600, 1600)
     assert not live_workers()
-
-
-def test_a_tokenizer_of_the_callers_own_class_is_used(texts, tmp_path):
-    class Capitals(ByteTokenizer):
-        def encode(self, text):
-            return super().encode(text.upper())
-
-    write_corpus([str(texts)], tmp_path / "out", Capitals(), sequence_length=8)
-    assert set((tmp_path / "out/train.bin").read_text()) == set("ABC\n")
 
 
 def test_an_error_arrives_whole_and_ends_the_other_workers(texts, stuck_tasks, tmp_path):
