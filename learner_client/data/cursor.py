@@ -49,7 +49,6 @@ class LeasedCursor[T](Cursor[T]):
     """A cursor whose loader draws leased samples. The leader holds the position, so it has none.
 
     Args:
-        loader: any iterable of batches.
         is_exhausted: returns whether the leases of the script's passes have run out.
         batches: the first epoch, if it has begun.
     """
@@ -110,6 +109,11 @@ def loader_parts(loader: object) -> list[Any]:
     inner = getattr(parts[-1], "batch_sampler", None)  # Accelerate wraps the batch sampler.
     parts += [getattr(x, "sampler", None) for x in (parts[-1], inner)]
     return [x for x in (loader, *parts) if x is not None]
+
+
+def nested_parts(loader: object) -> list[Any]:
+    """Returns the `loader_parts` and their parts, since a wrapper may hold a sampler or stream."""
+    return [inner for part in loader_parts(loader) for inner in loader_parts(part)]
 
 
 def set_epoch(loader: object, epoch: int) -> None:

@@ -235,11 +235,7 @@ def is_map_style(loader: Any) -> bool:  # noqa: ANN401 - any iterable
 
 
 class Divider:
-    """Turns the loaders of one process into sources.
-
-    Args:
-        fleet: reaches the leases and the other ranks.
-    """
+    """Turns the loaders of one process into sources."""
 
     def __init__(self, fleet: Fleet) -> None:
         self._fleet = fleet

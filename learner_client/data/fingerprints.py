@@ -23,10 +23,8 @@ _CONTAINERS: Final = (list, tuple, range, np.ndarray, np.memmap, torch.Tensor, T
 def make_fingerprint(data: object, declared: str, length: int = 0) -> str:
     """Returns a `DataSource.fingerprint`, or an empty string if no sample can be read safely.
 
-    Args:
-        data: a data set or its length.
-        declared: the script's own description of the data. If not empty, only this is hashed.
-        length: the samples to consider, from the first on; 0 for all.
+    If the script has ``declared`` a description, only that is hashed. A ``length`` above 0 limits
+    it to the first samples.
     """
     if declared:
         return f"declared:{xxh3_64_hexdigest(declared.encode(errors='replace'))}"

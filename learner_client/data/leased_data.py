@@ -107,7 +107,6 @@ class LeasedData:
         is_over: returns True once the run is complete or the learner is leaving.
         failure: returns the error that ended this process's training, if any.
         on_wait: called with the reason when a wait starts, and with an empty string when it ends.
-        warn: raises a warning in the run.
 
     Attributes:
         on_want: called when another lease is needed.

@@ -59,13 +59,7 @@ _SHORT_WINDOW: Final = 3
 class BlockOrder:
     """Maps the positions of one epoch to samples. Stored runs depend on it, so it never changes.
 
-    Its memory grows only with ``open_blocks``.
-
-    Args:
-        length: number of samples.
-        key: numbers that select the order, such as a seed and an epoch.
-        block_size: samples per block.
-        open_blocks: blocks per window.
+    The ``key`` selects the order, as for a `Permutation`. Memory grows only with ``open_blocks``.
     """
 
     def __init__(self, length: int, *key: int, block_size: int, open_blocks: int) -> None:
@@ -145,13 +139,7 @@ class BlockOrder:
 
 
 class SampleOrder:
-    """Maps the positions of one epoch to samples.
-
-    Args:
-        length: samples of the epoch.
-        epoch: counted from 0.
-        seed: with the length and the epoch, it determines the order.
-    """
+    """Maps the positions of one epoch to samples, by the length, the epoch and a seed alone."""
 
     def __init__(self, length: int, *, epoch: int, seed: int) -> None:
         self._length = length

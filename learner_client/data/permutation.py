@@ -12,10 +12,7 @@ class Permutation:
 
     A Feistel network permutes the numbers below the next power of four, and is applied again until
     the result is in range. Stored runs depend on the order, so it never changes.
-
-    Args:
-        length: number of positions.
-        key: numbers that select the order, such as a seed and an epoch.
+    The numbers of the ``key``, such as a seed and an epoch, select it.
     """
 
     def __init__(self, length: int, *key: int) -> None:

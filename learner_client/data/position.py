@@ -11,17 +11,13 @@ open its loader. It is then *idle*.
 The leader holds the position of leased data, so that is not in the record.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from learner_client.data.loaded import LoadedPosition
+from learner_client.data.loaders.resuming import RecordedLoaders
 from learner_client.data.novelty import has_only_new_data
 from learner_client.data.record import EncodedPosition, LoaderPosition, Record, RecordEncoder
 from learner_client.private_names import Warn, log_warning
-
-if TYPE_CHECKING:
-    from learner_client.data.loaders.resuming import RecordedLoaders
 
 _MAX_UNCLAIMED: Final = 16
 """Positions that are kept for loaders that this process has not opened, such as a later stage's."""
@@ -29,9 +25,6 @@ _MAX_UNCLAIMED: Final = 16
 
 class DataPosition(LoadedPosition):
     """The position of one process in all the data that its script or trainer reads.
-
-    Args:
-        warn: raises a warning in the run.
 
     Attributes:
         encoded: the record as of the last inner step.
@@ -45,35 +38,19 @@ class DataPosition(LoadedPosition):
         self.encoded = EncodedPosition()
         self.has_new_data: bool | None = None
         self.batches_per_step = 1
-        self._warn = warn
         self._encoder = RecordEncoder()
-        self._loaders: RecordedLoaders | None = None
-
-    @property
-    def loaders(self) -> RecordedLoaders:
-        """The loaders whose positions are recorded. The first use imports their code."""
-        if self._loaders is None:
-            from learner_client.data.loaders.resuming import RecordedLoaders  # noqa: PLC0415
-
-            self._loaders = RecordedLoaders(self, self._warn)
-        return self._loaders
+        self.loaders = RecordedLoaders(self, warn)
 
     def on_step(self, local_step: int) -> None:
         """Records the data that feeds the training, at the end of the step with this number."""
         self._record_step = local_step
-        if self._loaders is not None:
-            self._loaders.end_step()
+        self.loaders.end_step()
         if not self.has_stepped:
             self.unclaimed = [x.as_idle() for x in self.unclaimed]
             self.bare_count = None
             self.has_stepped = True
         self.sources.on_step()
         self._encode_record()
-
-    @property
-    def num_passes(self) -> float | None:
-        """The epochs of the least-read recorded loader that feeds the training, if any."""
-        return None if self._loaders is None else self._loaders.num_passes
 
     # -- saving ----------------------------------------------------------------------------
 
@@ -91,7 +68,7 @@ class DataPosition(LoadedPosition):
 
     def _list_positions(self, *, with_states: bool = False) -> list[LoaderPosition]:
         """Returns the positions of this process's loaders, and then the unclaimed ones."""
-        own = [] if self._loaders is None else self._loaders.list_positions(with_states=with_states)
+        own = self.loaders.list_positions(with_states=with_states)
         return own + self.unclaimed[:_MAX_UNCLAIMED]
 
     def _encode_record(self) -> None:

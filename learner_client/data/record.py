@@ -86,7 +86,6 @@ class Place(NamedTuple):
     """How far a loader has been read.
 
     Attributes:
-        epoch: counted from 0.
         num_samples: the samples that it has yielded in this epoch.
         num_batches: the batches that it has yielded in all epochs.
     """
@@ -253,13 +252,10 @@ def combine_ranks(local_step: int, by_rank: Sequence[EncodedPosition]) -> Loader
 
 
 def flag_skipped_data(places: str, at_snapshot: str) -> str:
-    """Returns a rank's ``places`` with the flag that becomes `Record.is_skipped_to`.
+    """Returns a rank's newest ``places`` with the flag that becomes `Record.is_skipped_to`.
 
-    The flag's value is the trainer's count at the restored snapshot, to which a trainer may return.
-
-    Args:
-        places: the newest `EncodedPosition.places`, which the restore keeps.
-        at_snapshot: the places that the snapshot holds.
+    The flag's value is the trainer's count in the places ``at_snapshot``, to which a trainer may
+    return after the restore.
     """
     if not places.startswith("{"):  # A bare list, such as the empty one, has no flags.
         return places

@@ -10,6 +10,7 @@ restart would otherwise leave out the samples that a loader had prefetched.
 """
 
 import contextlib
+import functools
 import os
 import threading
 import weakref
@@ -17,6 +18,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final, Self
 
+import psutil
 import torch
 from torch.utils.data import get_worker_info
 
@@ -64,9 +66,6 @@ _STAGGERED: Final = 1
 class NamedCounts:
     """One rank's counts of the named sources.
 
-    Args:
-        warn: raises a warning in the run.
-
     Attributes:
         counts: by name, as of the last inner step.
         are_ranks_staggered: whether each rank of an island begins at another point of the blend.
@@ -77,8 +76,7 @@ class NamedCounts:
         self.counts: dict[str, SourceCount] = {}
         self.are_ranks_staggered = True
         self._sources: dict[str, DataSource] = {}
-        self._warn = warn
-        self._warned: set[str] = set()
+        self._warn_once = functools.cache(warn)
 
     @property
     def listed(self) -> list[DataSource]:
@@ -119,11 +117,6 @@ class NamedCounts:
                     "continue under a name. With fixed shards, name the data from the start",
                 )
         return [self._sources[x.name] for x in declared]
-
-    def _warn_once(self, reason: Reason, message: str) -> None:
-        if message not in self._warned:
-            self._warned.add(message)
-            self._warn(reason, message)
 
     def count_consumed(self, name: str, num_shares: int) -> int:
         """Returns the samples of this rank's share of a source that the steps so far consumed.
@@ -264,7 +257,9 @@ class SourceMeter:
         drawing_thread = None if slots[_WORKER_PID_SLOT] else self._drawing_thread
         self.is_unobserved = threading.get_ident() not in (drawing_thread, self._giving_thread)
         if self.is_unobserved:
-            is_abandoned = not is_first and _has_ended(int(slots[_WORKER_PID_SLOT]))
+            # A worker's exit means that its loader has dropped its prefetched batches.
+            pid = int(slots[_WORKER_PID_SLOT])
+            is_abandoned = not is_first and pid and not psutil.pid_exists(pid)
             amount = 0 if is_abandoned else max(min(self.per_step, self.num_uncounted), 0)
         elif is_first or not num_drawn:
             amount = num_given or min(num_drawn, self.per_step)
@@ -292,9 +287,6 @@ class SourceMeter:
 class SourceCounts:
     """One rank's counts of all sources.
 
-    Args:
-        warn: raises a warning in the run.
-
     Attributes:
         counts: as of the last inner step, with the most recently read source last.
         named: the counts of the sources within mixtures.
@@ -304,19 +296,17 @@ class SourceCounts:
         self.counts: list[SourceCount] = []
         self.named = NamedCounts(warn)
         self._warn = warn
+        self._warn_once = functools.cache(warn)
         self._unrecorded_steps = 0
         self._is_first_step = True
         self._opened: set[SourceMeter] = set()
         """Keeps the meters of short-lived loaders until the end of the step."""
-        self._warned_of_excess: set[str] = set()
 
     def load(self, counts: list[SourceCount], *, unrecorded_steps: int) -> None:
         """Loads the counts of the learner's previous process.
 
-        Args:
-            counts: the counts in the record.
-            unrecorded_steps: earlier steps for which no counts exist. Each is assumed to have
-                consumed the declared amount from the script's present sources.
+        ``unrecorded_steps`` are earlier steps without counts. Each is assumed to have consumed the
+        declared amount from the script's present sources.
         """
         self.counts = self.named.load(counts)
         self._unrecorded_steps = unrecorded_steps
@@ -436,12 +426,8 @@ class SourceCounts:
                 f"{meter.name} continues after {old.num_samples:,} samples, but {doubt}; to begin "
                 "at its first sample, give it a name",
             )
-        exceeds_declared = (
-            meter.is_unobserved and meter.num_uncounted > _MAX_AHEAD_STEPS * meter.per_step
-        )
-        if exceeds_declared and meter.name not in self._warned_of_excess:
-            self._warned_of_excess.add(meter.name)
-            self._warn(
+        if meter.is_unobserved and meter.num_uncounted > _MAX_AHEAD_STEPS * meter.per_step:
+            self._warn_once(
                 Reason.DATA_NOT_RESUMED,
                 f"the steps read far more than the declared {meter.per_step} samples each from "
                 f"{meter.name}, so a restart would repeat data; correct samples_per_step or "
@@ -473,14 +459,3 @@ def _is_same_source(count: SourceCount, meter: SourceMeter) -> bool:
 def _own_slot() -> int:
     worker = get_worker_info()
     return 0 if worker is None else worker.id % _NUM_WORKER_SLOTS
-
-
-def _has_ended(worker_pid: int) -> bool:
-    """Whether a worker has exited, which means that its loader dropped its prefetched batches."""
-    if not worker_pid:
-        return False
-    try:
-        os.kill(worker_pid, 0)
-    except OSError:
-        return True
-    return False

@@ -4,8 +4,7 @@ A trainer, such as Lightning's, counts its own steps and schedules its learning 
 run, learners restart and differ in speed, so the callback takes over both:
 
 - Schedulers follow the progress of the whole *fleet* of learners, so that all use the same rate. A
-  *global step* merges one fragment of the model, and a *sync* merges all, in ``sync_interval``
-  inner (optimizer) steps. A schedule's phases, its `Span`, are stretched to end with the run.
+  schedule's phases, its `Span`, are stretched to end with the run.
 - The trainer's step, epoch and batch, its `Count`, are recorded with the data position at every
   step. A restarted trainer continues at the *recorded* count, which is usually newer than its
   *own*, from its checkpoint. Rank 0 decides, so that all ranks agree.
@@ -13,12 +12,7 @@ run, learners restart and differ in speed, so the callback takes over both:
 Its data is divided among the sites, and in a run without a length its limits count the work of the
 whole fleet; see `leasing`.
 
-A script may run several trainers in turn, and each is a *stage*. A *restore* sets the run back to a
-snapshot, and discards the later steps. A *branch* is a new run from a snapshot of a parent run. The
-*published* parameters are the run's merged model.
-
-To *join* is to register with the run's leader and receive its model. A learner is *draining* once
-it is told to stop before the run's end. An *island* is several ranks that act as one learner.
+A script may run several trainers in turn, and each is a *stage*.
 """
 
 import contextlib
@@ -55,7 +49,7 @@ from learner_client.core.trainer_count import (
     is_fine_tuning,
     role_of,
 )
-from learner_client.data.cursor import loader_parts
+from learner_client.data.cursor import nested_parts
 from learner_client.data.fingerprints import tokenizer_fingerprint
 from learner_client.data.sources import SourceMeter
 from learner_client.integrations.feed import Feed
@@ -130,7 +124,6 @@ class LearnerCallback:
     Attributes:
         splits_batches: whether the trainer itself splits a stream's batches over its ranks.
         split_data: the argument. A subclass does the splitting, because it knows the loader.
-        stretch_schedule: the argument.
         is_script_unchanged: whether a launcher has added the callback. In a run without a length,
             the trainer's limit then takes its place.
         tokenizer: set it before the join, if the trainer has one. Its vocabulary becomes the
@@ -484,7 +477,7 @@ class LearnerCallback:
         """Continues a loader until the run is left. Arguments: ``Learner.resume_loader``."""
         batches = self.learner.resume_loader(loader, **options)
         self.while_joined.callback(batches.close)
-        return Feed(loader, batches)
+        return Feed(batches)
 
     def _continue_count(
         self,
@@ -674,11 +667,8 @@ class LearnerCallback:
     ) -> bool:
         """Ends an inner step. Call it after each optimizer step, not after each accumulated batch.
 
-        Args:
-            num_tokens: as for ``Learner.step``.
-            loss: as for ``Learner.step``.
-            num_samples: as for ``Learner.step``.
-            is_last: whether the trainer has reached its own step limit.
+        ``is_last`` says that the trainer has reached its own step limit. The other arguments are
+        those of ``Learner.step``.
 
         Returns:
             True if the trainer must stop, because the run is complete or this learner is draining.
@@ -787,8 +777,7 @@ def _classify_source(loader: object) -> Data:
     It fed the last recorded step (``LATEST``), only earlier steps (``EARLIER``), or none (``NEW``).
     The result is ``UNSEEN`` without such a source, or without any recorded one.
     """
-    parts = (x for part in loader_parts(loader) for x in loader_parts(part))
-    meters = (getattr(x, "_meter", None) for x in parts)
+    meters = (getattr(x, "_meter", None) for x in nested_parts(loader))
     meter = next((x for x in meters if isinstance(x, SourceMeter)), None)
     if meter is None:
         return Data.UNSEEN
@@ -805,9 +794,12 @@ def _classify_feed(feed: Feed | LeasedFeed, recorded: Count | None) -> Data:
     """Like `_classify_source`. ``COUNTED`` data has resumed without a comparison of its samples."""
     if isinstance(feed, LeasedFeed):
         return feed.classify(recorded)
-    if feed.batches.is_verified:
-        return Data.LATEST if feed.batches.is_latest else Data.EARLIER
-    return Data.COUNTED if feed.batches.is_resumed else Data.NEW
+    if (match := feed.reader.match) is None:
+        return Data.NEW
+    if match.doubt:
+        return Data.COUNTED
+    position = feed.reader.resumed_from
+    return Data.EARLIER if position is None or position.is_idle else Data.LATEST
 
 
 def _has_several_ranks() -> bool:

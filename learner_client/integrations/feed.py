@@ -15,15 +15,11 @@ from learner_client.services.batches import Batches
 
 
 class Feed:
-    """Stands in for a loader. Each iteration is one of the trainer's epochs.
+    """Stands in for the loader behind a result of ``resume_loader``, one epoch per iteration."""
 
-    Args:
-        loader: the loader.
-        batches: its batches, from ``resume_loader``.
-    """
-
-    def __init__(self, loader: Any, batches: Batches[Any]) -> None:  # noqa: ANN401 - any iterable
-        self.loader = loader
+    def __init__(self, batches: Batches[Any]) -> None:
+        self.reader = batches.reader
+        self.loader: Any = batches.reader.loader
         self.batches = batches
         self._window_batches = 0
         """The batches in each of the trainer's epochs if those are shifted, and otherwise 0."""
@@ -45,15 +41,15 @@ class Feed:
 
     def on_trained(self, num_batches: int) -> None:
         """Counts batches as trained. The trainers read ahead, to recognize an epoch's last."""
-        self.batches.num_ahead = max(self.batches.num_ahead - num_batches, 0)
+        self.reader.num_ahead = max(self.reader.num_ahead - num_batches, 0)
 
     def __len__(self) -> int:
         return len(self.loader)
 
     def __iter__(self) -> Iterator[Any]:
-        self.batches.num_ahead = 0
+        self.reader.num_ahead = 0
         for batch in self._next_epoch():
-            self.batches.num_ahead += 1
+            self.reader.num_ahead += 1
             yield batch
 
     def _next_epoch(self) -> Iterator[Any]:
@@ -69,5 +65,5 @@ class Feed:
             for first in rest:
                 return itertools.chain([first], rest)
         if self.batches.place.num_samples:  # The data's epoch has begun, so drop its rest.
-            self.batches.end_epoch()
+            self.reader.epochs.end_epoch()
         return self.batches.rest_of_epoch()

@@ -8,10 +8,6 @@ other, and that loader is changed in place after the join.
 
 After a restart, the run's record of the Trainer's step, epoch and batch (a `Count`) replaces the
 Trainer's *own* count, and the learner skips the trained batches in place of the Trainer.
-
-To *join* is to register with the run's leader. The *published* parameters are the run's merged
-model. A learner is *draining* once it is told to stop before the run's end. The base class holds
-``while_joined``, an ``ExitStack`` whose closing leaves the run and undoes all changes.
 """
 
 # ruff: noqa: ANN401 - the Trainer hands its objects to every hook as keywords
@@ -264,7 +260,8 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
         elif run.data_mode == "leases":
             return
         elif self._make_shard_loader is not None:
-            _overwrite_loader(loader, self._make_shard_loader(self.learner.shard, run.num_learners))
+            own = self._make_shard_loader(self.learner.shard, run.num_learners)
+            vars(loader).update(vars(own))  # The Trainer already holds this object.
         elif self.split_data:
             error = _conflict(
                 "split_data needs the callback before training starts; pass it to the Trainer's "
@@ -354,11 +351,6 @@ def _calling_variables() -> dict[str, Any]:
     while frame is not None and not isinstance(frame.f_locals.get("self"), Trainer):
         frame = frame.f_back
     return {} if frame is None else frame.f_locals
-
-
-def _overwrite_loader(loader: Any, other: Any) -> None:
-    """Turns the loader that the Trainer already holds into another of the same kind and length."""
-    vars(loader).update(vars(other))
 
 
 def _hides_parameters(args: TrainingArguments, model: Any) -> bool:

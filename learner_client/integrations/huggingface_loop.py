@@ -111,8 +111,7 @@ class TrainerLoop:
 
     def can_add_epochs(self, own: Count) -> bool:
         """Whether `add_epochs` works. It extends an epoch, so the Trainer must have one left."""
-        trainer = self._trainer
-        return own.epoch < trainer.state.num_train_epochs and hasattr(trainer, "_run_epoch")
+        return bool(own.epoch < self._trainer.state.num_train_epochs)
 
     def add_epochs(self, num_epochs: int) -> contextlib.AbstractContextManager[None]:
         """Makes the Trainer run epochs that it has left out because of its checkpoint."""
@@ -183,11 +182,7 @@ class TrainerLoop:
 class LeasedLoop(TrainerLoop):
     """Runs the Trainer's epochs over leased batches, of which it cannot plan the number.
 
-    Args:
-        trainer: as for `TrainerLoop`.
-        loader: likewise.
-        leased: gives the batches.
-        on_epoch: called before an epoch's first step.
+    It calls ``on_epoch`` before an epoch's first step.
     """
 
     def __init__(

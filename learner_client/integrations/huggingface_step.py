@@ -21,10 +21,8 @@ from learner_client.integrations.tokens import CountTokens, choose_count
 class StepMeter:
     """Adds up the batches of each optimizer step, by way of `fetch` and `train`.
 
-    Args:
-        trainer: a Trainer that has already resumed, since tokens count from its present total.
-        learner: its learner, which has joined.
-        count_tokens: the script's own count, which replaces all others.
+    The Trainer must have resumed, since tokens count from its present total. The script's own
+    ``count_tokens`` replaces all other counts.
     """
 
     def __init__(

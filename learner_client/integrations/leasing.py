@@ -24,11 +24,11 @@ from torch.utils.data import SequentialSampler
 from decoupled_diloco.errors import UsageError
 from learner_client import Island, Learner
 from learner_client.core.trainer_count import Count, Data
-from learner_client.data.cursor import loader_parts, set_epoch
+from learner_client.data.cursor import set_epoch
 from learner_client.data.dividing import DividedCursor, Division, is_map_style
 from learner_client.data.leased_data import LeasedData
 from learner_client.data.loaders.inspection import follows_local_step, length_of
-from learner_client.services.passes import Call
+from learner_client.services.passes import Call, find_fleet_sampler
 
 _PASS: Final = 1 << 40
 """A count holds whole numbers, so passes are counted in so many parts."""
@@ -73,8 +73,7 @@ def can_lease(learner: Learner | Island, loader: object, *, may_divide: bool) ->
     """Whether a `LeasedFeed` can read a loader. Otherwise its position is recorded."""
     if learner.settings.data_mode != "leases":
         return False
-    parts = (inner for part in loader_parts(loader) for inner in loader_parts(part))
-    if any(hasattr(type(part), "read_by") for part in parts):  # It is a FleetBatchSampler.
+    if find_fleet_sampler(loader) is not None:
         return True
     is_seeded = learner._passes.is_seeded and not is_map_style(loader)
     return may_divide and not (is_seeded or follows_local_step(loader))
@@ -107,10 +106,7 @@ class _Stream:
 class LeasedFeed:
     """Yields the batches of a trainer's current epoch. All ranks make the same calls.
 
-    Args:
-        learner: one that has joined.
-        limits: the trainer's.
-        step_batches: the batches that it accumulates.
+    The learner must have joined. ``step_batches`` are the batches that the trainer accumulates.
 
     Attributes:
         epoch: the trainer's epoch, from 0. It rises as soon as one is over.

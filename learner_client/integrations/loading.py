@@ -66,12 +66,7 @@ class _Totals(NamedTuple):
 
 
 class Forecast:
-    """Measures a sampler's first steps, on rank 0 of a learner that has joined.
-
-    Attributes:
-        learner: as given.
-        is_done: whether it needs no further batches.
-    """
+    """Measures a sampler's first steps, on rank 0 of a learner that has joined."""
 
     def __init__(self, learner: Learner | Island, batch_size: int) -> None:
         self.is_done = not (learner.trainer_record.is_root and learner.settings.has_end)
@@ -116,10 +111,8 @@ class Forecast:
     ) -> None:
         """Logs the sources' epochs, and warns of those that are too small for their weights.
 
-        Args:
-            num_samples: the result of `count_batch`.
-            lengths: the samples of each source, by name.
-            shares: each one's mean share of the samples in the rest of the run.
+        ``num_samples`` is the result of `count_batch`. ``shares`` has each source's mean share of
+        the samples in the rest of the run.
         """
         epochs = {
             name: max(num_samples, 0) * share / length
@@ -234,8 +227,6 @@ class FleetBatchSampler(Sampler[list[int]]):
         self._position: int | None = None  # None until a state is loaded or the shard is read.
         self._named_positions: dict[str, int] = {}
         self._is_loaded = False
-        self._num_unreported = 0
-        """The leased batches of this pass that no trainer has counted by `_count_trained`."""
         self._forecast: Forecast | None = None
         self._loader: Callable[[], object] | None = None
         self._meter = self._make_meter(name, batch_size * batches_per_step, contents)
@@ -302,16 +293,6 @@ class FleetBatchSampler(Sampler[list[int]]):
         if is_map_style(loader) and loader.batch_sampler is self:  # type: ignore[attr-defined]
             self._loader = weakref.ref(loader)
 
-    def _count_trained(self) -> int:
-        """Returns the leased samples of the oldest batch that a trainer has not counted, or 0.
-
-        The trainer cannot tell them from the batch, whose rows may be packed from any number.
-        """
-        if not self._num_unreported:
-            return 0
-        self._num_unreported -= 1
-        return self._batch_size
-
     def _report(self, forecast: Forecast, num_samples: float) -> None:
         if self._mixture is None:
             forecast.report(num_samples, {"the data": self._length}, [1.0])
@@ -327,7 +308,6 @@ class FleetBatchSampler(Sampler[list[int]]):
 
     def _draw_leased(self) -> Iterator[list[int]]:
         check_support(self._learner._script.warn)  # Warns if prefetching cannot be observed.
-        self._num_unreported = 0
         if self._learner.trainer_record.is_root:
             loader = self._loader and self._loader()
             compare_with_run(self._learner._root.data, self._mixture or self._length, loader)
@@ -342,7 +322,6 @@ class FleetBatchSampler(Sampler[list[int]]):
             )
             if batch is None:
                 return
-            self._num_unreported += 1
             yield [index for _, index in batch]
 
     def _draw_mixture_from_shard(self, mixture: Mixture) -> Iterator[list[int]]:

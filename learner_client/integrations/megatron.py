@@ -1,7 +1,4 @@
-"""Makes a training loop of Megatron-Core an island. It needs the ``megatron`` extra.
-
-An *island* is a group of ranks that the run sees as one learner.
-"""
+"""Makes a training loop of Megatron-Core an island. It needs the ``megatron`` extra."""
 
 from collections.abc import Sequence
 from functools import partial

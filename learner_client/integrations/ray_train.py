@@ -9,8 +9,7 @@ workers share a queue of *endings*: exceptions after which the job must not rest
 one, running workers stop after their step, restarted workers return at once, and the driver raises
 it.
 
-A *drain* is the run's request that a learner leave. A *termination* is requested by SIGTERM or by
-`_watch_for_stop`, and ends the training loop after its step.
+A *termination* is requested by SIGTERM or by `_watch_for_stop`, and ends the loop after its step.
 """
 
 import contextlib

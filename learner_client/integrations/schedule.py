@@ -12,7 +12,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from learner_client.checkpoint.schedulers import plain_scheduler
 from learner_client.core.schedule import Span, stretched
 from learner_client.services.schedule_driver import ScheduleDriver, can_follow, rewind
-from learner_client.services.spans import find_span
+from learner_client.services.spans import span_of
 
 __all__ = ["FleetSchedule", "Span", "can_follow", "move", "rewind", "span_of", "stretched"]
 
@@ -76,17 +76,6 @@ class FleetSchedule:
             has_gone_back=progress < self._progress - _ROUNDING_STEPS,
         )
         self._progress = progress
-
-
-def span_of(scheduler: LRScheduler, trainer_steps: int | None = None) -> Span | None:
-    """Returns the phases of a schedule, or None if it is endless or its end is unknown.
-
-    Args:
-        scheduler: a scheduler that is a function of a step count.
-        trainer_steps: the scheduler's steps within the trainer's own limit. A function that decays
-            up to there is taken to end there.
-    """
-    return find_span(plain_scheduler(scheduler), trainer_steps)
 
 
 def move(scheduler: LRScheduler, step: int) -> None:

@@ -23,7 +23,6 @@ class SharePlace(NamedTuple):
         shard: the index of the share.
         num_shards: the number of shares, which is a multiple of ``num_learners``.
         num_trained: the samples trained from it.
-        num_learners: the run's setting.
         is_by_files: whether the run deals the files of a stream, however uneven they are.
     """
 

@@ -47,7 +47,7 @@ def share_of(data: Any, shard: int, num_shards: int) -> Any:
         return split_dataset_by_node(data, shard, num_shards)
     if isinstance(data, IterableDataset) or not hasattr(data, "__len__"):
         raise _cannot_split(f"a {type(data).__name__}, which cannot be indexed")
-    indices = _Stride(len(data), shard, num_shards)
+    indices: Any = _Stride(len(data), shard, num_shards)
     return data.select(list(indices)) if _is_of_datasets(data, "Dataset") else _Share(data, indices)
 
 
@@ -135,9 +135,6 @@ class _Stride:
 
 class _Share(Subset[Any]):
     """A subset that keeps the data set's attributes, such as its classes or ``set_epoch``."""
-
-    def __init__(self, dataset: Any, indices: Any) -> None:
-        super().__init__(dataset, indices)
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("__"):

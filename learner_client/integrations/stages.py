@@ -45,13 +45,7 @@ class _Probe(NamedTuple):
 
 
 class Stages:
-    """Sets a mixture's shares by a function of the progress.
-
-    Args:
-        mixture: the sources.
-        weights: the script's function.
-        branch_progress: see ``FleetBatchSampler``.
-    """
+    """Sets a mixture's shares by a function of the progress; see ``FleetBatchSampler``."""
 
     def __init__(self, mixture: Mixture, weights: Weights, branch_progress: float | None) -> None:
         self._mixture = mixture

@@ -34,11 +34,7 @@ _Write = Callable[[Mapping[str, float], int], None]
 
 
 class Figures:
-    """A learner's statistics as scalars, for any logger.
-
-    Args:
-        learner: a learner that has joined. Ratios are measured from construction.
-    """
+    """The statistics of a learner that has joined, for any logger. Ratios count from now on."""
 
     def __init__(self, learner: Learner | Island) -> None:
         self._learner = learner

@@ -5,14 +5,13 @@ files of a cut are opened before any is read: an open file outlives its name.
 """
 
 import logging
-import resource
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from decoupled_diloco import presence
+from decoupled_diloco import open_files, presence
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.files import storage_errors
 from decoupled_diloco.layout import Layout
@@ -245,7 +244,8 @@ def _open_cut(
     with ExitStack() as opened:
         fragments = range(run.layout.num_fragments)
         paths = [path for fragment in fragments for path in stored.paths_of(fragment)]
-        _allow_open_files(len(paths))
+        if open_files.current_limit() < 2 * len(paths):
+            open_files.raise_limit()
         handles = {path: opened.enter_context(records.open_file(path)) for path in paths}
         buffers = _read_buffers(home / names.BUFFERS_FILE)
         copies = VectorFile()
@@ -279,14 +279,6 @@ def _restored_snapshot(store: Path, record: _Round) -> Path | None:
         "snapshot instead, or start the synchronizer first",
         path=store,
     )
-
-
-def _allow_open_files(count: int) -> None:
-    """Raises the soft limit on open files, which is often 1024, as far as it may be raised."""
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if 0 <= soft < 2 * count:
-        wanted = soft + count if hard < 0 else min(soft + count, hard)
-        resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
 
 
 def _read_buffers(path: Path) -> BufferSet | None:

@@ -1,38 +1,40 @@
 """The iterators that ``batches`` and ``resume_loader`` return."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Generator, Iterator
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from decoupled_diloco.errors import UsageError
 from learner_client.data.cursor import Cursor
+from learner_client.data.loaders.reader import Reader
 from learner_client.data.record import Place
-
-if TYPE_CHECKING:
-    from learner_client.data.loaders.reader import Reader
-    from learner_client.services.passes import Call
+from learner_client.services.passes import Call
 
 
-class LoopBatches[T](Generator[T]):
-    """Yields a cursor's batches. Unlike a generator function, it survives an error of the loader.
+class ScriptBatches[T](Generator[T]):
+    """The result of ``batches``. It has its loader's length and attributes, and can replace it.
+
+    Unlike a generator function, it survives an error of the loader.
 
     Args:
-        cursor: reads the loader.
+        call: the first call's cursor.
+        reopen: returns the cursor of a further call with the same arguments.
         may_go_on: called before each batch. Its first call begins the cursor.
         on_batch: called with each batch.
     """
 
     def __init__(
         self,
-        cursor: Cursor[T],
+        call: Call[T],
+        reopen: Callable[[], Call[T]],
         may_go_on: Callable[[Cursor[T]], bool],
         on_batch: Callable[[T], None],
     ) -> None:
-        self._cursor = cursor
+        self._cursor = call
+        self._reopen = reopen
         self._may_go_on = may_go_on
         self._on_batch = on_batch
+        self._num_loops = 0
 
     def send(self, _value: None) -> T:
         """Returns the next batch."""
@@ -60,30 +62,6 @@ class LoopBatches[T](Generator[T]):
     def __del__(self) -> None:
         self._cursor.close()
 
-
-class ScriptBatches[T](LoopBatches[T]):
-    """The result of ``batches``. It has its loader's length and attributes, and can replace it.
-
-    Args:
-        call: the first call's cursor.
-        reopen: returns the cursor of a further call with the same arguments.
-        may_go_on: as for `LoopBatches`.
-        on_batch: likewise.
-    """
-
-    _cursor: Call[T]
-
-    def __init__(
-        self,
-        call: Call[T],
-        reopen: Callable[[], Call[T]],
-        may_go_on: Callable[[Cursor[T]], bool],
-        on_batch: Callable[[T], None],
-    ) -> None:
-        super().__init__(call, may_go_on, on_batch)
-        self._reopen = reopen
-        self._num_loops = 0
-
     def __iter__(self) -> Iterator[T]:  # type: ignore[override]
         """Goes on, or begins further passes if one loop has made all the previous ones.
 
@@ -108,52 +86,33 @@ class ScriptBatches[T](LoopBatches[T]):
         return getattr(self._cursor.loader, name)
 
 
-class Batches[T](LoopBatches[T]):
+class Batches[T](Iterator[T]):
     """The batches of a trainer, which has its own epochs and decides when to stop."""
 
     def __init__(self, reader: Reader[T]) -> None:
-        super().__init__(reader, may_go_on=lambda _: True, on_batch=lambda _: None)
-        self._reader = reader
+        self.reader = reader
+
+    def __next__(self) -> T:
+        if self.reader.is_closed:
+            raise StopIteration
+        return self.reader.next_batch()
 
     def rest_of_epoch(self) -> Iterator[T]:
         """Yields the batches up to the end of the current epoch. A further call begins the next."""
-        while not self._reader.is_closed:
+        while not self.reader.is_closed:
             try:
-                batch = self._reader.next_batch(within_epoch=True)
+                batch = self.reader.next_batch(within_epoch=True)
             except StopIteration:
                 return
             yield batch
 
-    def end_epoch(self) -> None:
-        """Leaves out the rest of the current epoch, if it has begun. Idempotent."""
-        self._reader.epochs.end_epoch()
-
     @property
     def place(self) -> Place:
         """The place after the last batch that was yielded or skipped."""
-        return self._reader.epochs.place
+        return self.reader.epochs.place
 
-    @property
-    def is_resumed(self) -> bool:
-        """Whether the loader continues where an earlier process was, without a ``start``."""
-        return self._reader.match is not None
+    def close(self) -> None:
+        """Releases the loader. Idempotent."""
+        self.reader.close()
 
-    @property
-    def is_verified(self) -> bool:
-        """Whether it `is_resumed` because it has the recorded samples, and not only by a count."""
-        return self._reader.match is not None and not self._reader.match.doubt
-
-    @property
-    def is_latest(self) -> bool:
-        """Whether it continues data that fed the last recorded step, and not an earlier stage."""
-        position = self._reader.resumed_from
-        return position is not None and not position.is_idle
-
-    @property
-    def num_ahead(self) -> int:
-        """Batches that are fetched but not trained. A prefetching loop sets it before a step."""
-        return self._reader.num_ahead
-
-    @num_ahead.setter
-    def num_ahead(self, count: int) -> None:
-        self._reader.num_ahead = count
+    __del__ = close

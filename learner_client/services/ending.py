@@ -17,11 +17,7 @@ _LOG: Final = logging.getLogger("learner_client")
 
 
 class Ending:
-    """Judges whether a learner's last weights are final. In an island, only rank 0 judges.
-
-    Args:
-        options: the learner's resolved arguments.
-    """
+    """Judges whether a learner's last weights are final. In an island, only rank 0 judges."""
 
     def __init__(self, options: LearnerOptions) -> None:
         self._options = options
@@ -73,11 +69,7 @@ class Ending:
         """Declares that a folder holds the last weights, and marks it unless they are final.
 
         It does nothing before the learner has left, or if the folder is not on this machine.
-
-        Args:
-            folder: its path.
-            place: where to put its mark.
-            may_create: whether to create it, because the script has yet to save.
+        ``may_create`` is for a folder into which the script has yet to save.
         """
         if self._saved is None:
             return

@@ -45,7 +45,7 @@ from learner_client.services.schedule_driver import (
     rewind,
 )
 from learner_client.services.script import Script
-from learner_client.services.spans import DEEPSPEED_MODULE, find_end, find_span, is_spent
+from learner_client.services.spans import DEEPSPEED_MODULE, find_end, is_spent, span_of
 
 _KEY: Final = "own_schedule"
 _RATE_TOLERANCE: Final = 0.05
@@ -95,12 +95,6 @@ class _Record:
 
 class OwnSchedule:
     """Records and restores the schedulers of a process's optimizers. Every rank has one.
-
-    Args:
-        script: the process's declarations and services.
-        optimizers: those that the script has passed.
-        progress: returns the run's progress.
-        passes: returns the process's calls of ``batches``.
 
     Attributes:
         num_calls: the calls that have made their passes. The learner counts them.
@@ -358,7 +352,7 @@ class OwnSchedule:
         """
         driver = ScheduleDriver(may_jump=False)
         for scheduler, count in counts.items():
-            if (is_bounded or isinstance(scheduler, OneCycleLR)) and (span := find_span(scheduler)):
+            if (is_bounded or isinstance(scheduler, OneCycleLR)) and (span := span_of(scheduler)):
                 self._bounded[scheduler] = span.length
             driver.add(scheduler)
             driver.aim(scheduler, min(count, self._bounded.get(scheduler, count)))

@@ -26,7 +26,7 @@ import torch
 
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.settings import RunSettings
-from learner_client.data.cursor import Cursor, LeasedCursor, empty_loader_error, loader_parts
+from learner_client.data.cursor import Cursor, LeasedCursor, empty_loader_error, nested_parts
 from learner_client.data.dividing import DividedCursor, Divider, Fleet, is_map_style
 from learner_client.data.leased_data import LeasedData
 from learner_client.data.loaders import inspection
@@ -67,7 +67,6 @@ class Passes:
     """The calls of ``batches`` in one process.
 
     Args:
-        script: the process's declarations.
         fleet: reaches the leases and the other ranks.
         meet: rests at the next meeting. It returns None if the caller is not the training thread.
         adopt: overwrites the weights with the published ones.
@@ -128,7 +127,7 @@ class Passes:
             raise UsageError(Reason.CONFIG_INVALID, f"epochs is {epochs!r}; give a number above 0")
         call = Call(self, loader, 0.0 if run.has_end else float(epochs or run.epochs), shuffle_seed)
         may_lease = run.data_mode == "leases"
-        if may_lease and (sampler := _find_fleet_sampler(loader)) is not None and not start:
+        if may_lease and (sampler := find_fleet_sampler(loader)) is not None and not start:
             sampler.read_by(loader)
             call.cursor = LeasedCursor(loader, self._divider.is_exhausted)
         elif not may_lease or start is not None or self._keeps_position(loader):
@@ -225,10 +224,9 @@ class Passes:
         self._divider.close()
 
 
-def _find_fleet_sampler(loader: object) -> Any:  # noqa: ANN401 - its module imports this one's users
+def find_fleet_sampler(loader: object) -> Any:  # noqa: ANN401 - its module imports this one's users
     """Returns the ``FleetBatchSampler`` among a loader's parts or their parts, if there is one."""
-    parts = (inner for part in loader_parts(loader) for inner in loader_parts(part))
-    return next((part for part in parts if hasattr(type(part), "read_by")), None)
+    return next((part for part in nested_parts(loader) if hasattr(type(part), "read_by")), None)
 
 
 class Call[T](Cursor[T]):

@@ -54,8 +54,6 @@ class SavedModel:
     """The weights that a script held at its end.
 
     Attributes:
-        learner_id: its learner.
-        finality: their relation to the run's model.
         term: the term of their newest update.
         global_step: the global step of that update.
         folders: the absolute paths in which its trainer saves, each with the unix time at which

@@ -19,7 +19,7 @@ from learner_client.checkpoint.schedulers import (
     step_of,
 )
 from learner_client.services.schedule_driver import ScheduleDriver, can_follow
-from learner_client.services.spans import find_span, is_spent
+from learner_client.services.spans import is_spent, span_of
 
 FINE_TUNING_WARNING: Final = (
     "this branch is taken for a fine-tuning, and its schedule begins at the branch, because it "
@@ -37,6 +37,9 @@ class GlobalSchedule:
         scheduler: one or several, which all stand at the same step.
         num_steps: see ``scheduler_steps`` of ``Learner``.
 
+    Attributes:
+        is_own: whether the schedule begins at the run's branch.
+
     Raises:
         UsageError: ``CONFIG_INVALID`` for a scheduler that is not a function of a step count,
             or for invalid ``num_steps``.
@@ -47,6 +50,7 @@ class GlobalSchedule:
     ) -> None:
         given = scheduler if isinstance(scheduler, Sequence) else [scheduler]
         self._schedulers = [plain_scheduler(each) for each in given if each is not None]
+        self.has_schedulers = bool(self._schedulers)
         self._left_at: list[int] | None = None
         self._step = 0
         self._driver = ScheduleDriver(may_jump=False)
@@ -67,12 +71,7 @@ class GlobalSchedule:
         self._num_steps = num_steps
         self._created: list[tuple[LRScheduler, dict[str, Any]]] = []
         self._continued: list[tuple[LRScheduler, dict[str, Any]]] = []
-        self._is_own = self._awaits_length = False
-
-    @property
-    def has_schedulers(self) -> bool:
-        """Whether the script has given any."""
-        return bool(self._schedulers)
+        self.is_own = self._awaits_length = False
 
     def watch(self, stateful: Iterable[object]) -> None:
         """Saves the initial states of the schedulers in ``stateful``, for a branch to restart."""
@@ -95,27 +94,22 @@ class GlobalSchedule:
         has_restarted = choice != "own" and any(is_spent(each, step) for each in self._schedulers)
         # So would one that has just as many steps as the branch, if it counted the parent's too.
         has_restarted |= choice != "own" and self._stated_steps == progress.last_step - first
-        self._is_own = choice == "own" or has_restarted
-        has_ended = not self._is_own and 0 < (self._stated_steps or 0) <= step
+        self.is_own = choice == "own" or has_restarted
+        has_ended = not self.is_own and 0 < (self._stated_steps or 0) <= step
         for scheduler, created in self._created:
             is_parents = getattr(scheduler, _BRANCH_MARK, 0) != first
-            if is_parents and (self._is_own or is_spent(scheduler, step_of(scheduler))):
-                has_restarted |= not self._is_own
+            if is_parents and (self.is_own or is_spent(scheduler, step_of(scheduler))):
+                has_restarted |= not self.is_own
                 scheduler.load_state_dict(dict(created))
                 apply_rates(scheduler)
             elif is_parents:
                 self._continued.append((scheduler, created))
-                if span := find_span(scheduler):
+                if span := span_of(scheduler):
                     has_ended |= 0 < span.length <= step_of(scheduler)
             setattr(scheduler, _BRANCH_MARK, first)
         if has_ended:
             return f"its schedule has ended before this branch began; {OWN_SCHEDULE_ADVICE}"
         return FINE_TUNING_WARNING if has_restarted else ""
-
-    @property
-    def is_own(self) -> bool:
-        """Whether the schedule begins at the run's branch."""
-        return self._is_own
 
     def restart_if_own(self, progress: RunProgress) -> None:
         """Resets the schedulers that `fit` left at the parent's step, if the data proves new."""
@@ -126,7 +120,7 @@ class GlobalSchedule:
 
     def part_of(self, progress: RunProgress) -> RunProgress:
         """Returns the part of a run's progress that the schedule covers."""
-        return progress.since_branch() if self._is_own or progress.has_own_schedule else progress
+        return progress.since_branch() if self.is_own or progress.has_own_schedule else progress
 
     @property
     def num_steps(self) -> int | None:
@@ -135,7 +129,7 @@ class GlobalSchedule:
 
     @functools.cached_property
     def _stated_steps(self) -> int | None:
-        spans = filter(None, map(find_span, self._schedulers))
+        spans = filter(None, map(span_of, self._schedulers))
         return max((span.length for span in spans), default=None)
 
     def _check_length(self, run: RunSettings) -> str:

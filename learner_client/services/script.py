@@ -26,10 +26,6 @@ ScriptWarning = tuple[str, str]
 class LoopProbe:
     """Reads the learning rate and the epochs of each inner step. An island reports rank 0's.
 
-    Args:
-        position: counts the passes over the data.
-        optimizers: the optimizers that the script has passed.
-
     Attributes:
         recorded_rate: a learning rate to report instead of the optimizers'.
         recorded_epochs: passes over the data to report instead of the loaders'.
@@ -48,13 +44,10 @@ class LoopProbe:
         self._optimizers = optimizers
 
     def signals(self, loaders: LoaderNotes | None = None) -> Signals:
-        """Describes an inner step. Call it before the schedulers advance.
-
-        Args:
-            loaders: the record of all ranks' loaders after this step.
-        """
+        """Describes an inner step, with all ranks' ``loaders``. Call it before schedulers move."""
         rate = self.read_rate() if self.recorded_rate is None else self.recorded_rate
-        epochs = self._position.num_passes if self.recorded_epochs is None else self.recorded_epochs
+        passes = self._position.loaders.num_passes
+        epochs = passes if self.recorded_epochs is None else self.recorded_epochs
         first = self._position.first_opening
         first = None if first == self.opening else first
         return Signals(rate, self.opening, first, loaders, epochs, self.steps_left, self.uses_muon)
@@ -80,7 +73,6 @@ class Script:
     """One process's declarations and services.
 
     Attributes:
-        options: the resolved arguments.
         rank: 0 for a single process.
         model: the model as the script gave it; of several pipeline stages, the first.
         session: the connection to the run. Only rank 0 has it.

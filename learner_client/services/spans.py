@@ -8,7 +8,7 @@ from typing import Final
 from torch.optim import lr_scheduler as schedulers
 from torch.optim.lr_scheduler import LRScheduler
 
-from learner_client.checkpoint.schedulers import parts_of
+from learner_client.checkpoint.schedulers import parts_of, plain_scheduler
 from learner_client.core.schedule import Span
 
 _NEGLIGIBLE: Final = 1e-3
@@ -21,7 +21,7 @@ Factor = Callable[[int], float]
 DEEPSPEED_MODULE = "deepspeed.runtime.lr_schedules"
 
 
-def find_span(scheduler: LRScheduler, trainer_steps: int | None = None) -> Span | None:
+def span_of(scheduler: LRScheduler, trainer_steps: int | None = None) -> Span | None:
     """Returns the phases of a schedule, or None if it is endless or its end is unknown.
 
     Args:
@@ -29,6 +29,7 @@ def find_span(scheduler: LRScheduler, trainer_steps: int | None = None) -> Span 
         trainer_steps: the scheduler's steps within the trainer's own limit. With them, a function
             that states no length is taken to end there if it decays until then.
     """
+    scheduler = plain_scheduler(scheduler)
     if is_deepspeeds(scheduler) and hasattr(scheduler, "total_num_steps"):
         return Span(scheduler.total_num_steps, getattr(scheduler, "warmup_num_steps", 0))
     match scheduler:
@@ -46,7 +47,7 @@ def find_span(scheduler: LRScheduler, trainer_steps: int | None = None) -> Span 
         case schedulers.SequentialLR() if parts_of(scheduler):
             return _span_of_sequence(scheduler, trainer_steps)
         case schedulers.ChainedScheduler():
-            parts = [(x, find_span(x, trainer_steps)) for x in parts_of(scheduler)]
+            parts = [(x, span_of(x, trainer_steps)) for x in parts_of(scheduler)]
             lengths = [span.length for _, span in parts if span is not None]
             warmups = [getattr(x, "total_iters", 0) for x, span in parts if span is None]
             return Span(max(lengths), max(warmups, default=0)) if lengths else None
@@ -58,7 +59,7 @@ def find_end(scheduler: LRScheduler, limit: int) -> int:
 
     Returns 0 if it finds neither.
     """
-    if span := find_span(scheduler):
+    if span := span_of(scheduler):
         return span.length
     if not isinstance(scheduler, schedulers.LambdaLR):
         return 0
@@ -98,7 +99,7 @@ def _span_of_function(factor: Factor, trainer_steps: int | None) -> Span | None:
 def _span_of_sequence(sequence: schedulers.SequentialLR, trainer_steps: int | None) -> Span | None:
     starts = [0, *sequence._milestones]
     rest = None if trainer_steps is None else trainer_steps - starts[-1]
-    last = find_span(sequence._schedulers[-1], rest)
+    last = span_of(sequence._schedulers[-1], rest)
     if last is None or len(starts) == 1:
         return last
     length = starts[-1] + last.length
@@ -128,7 +129,7 @@ def _span_in_keywords(factor: Factor) -> Span | None:
 
 def is_spent(scheduler: LRScheduler, step: int) -> bool:
     """Whether a schedule has decayed to nothing by a step, so that it cannot be meant to go on."""
-    if (phases := find_span(scheduler)) is not None and step < phases.length:
+    if (phases := span_of(scheduler)) is not None and step < phases.length:
         return False
     match scheduler:
         case schedulers.CosineAnnealingLR():

@@ -37,21 +37,17 @@ _requested = threading.Lock()
 class Termination:
     """One learner's, or one rank's, handling of SIGTERM.
 
-    Args:
+    Attributes:
         drain: asks the loop to end. It is called on any thread, perhaps more than once.
         leave: leaves the run if the loop has not ended in time. It is called on another thread.
-
-    Attributes:
         timeout_s: seconds that the script gets to end. It is 0 until there is training to save.
         exits: whether `exit_unless_noticed` may raise.
         is_noticed: whether the script has seen the request, and so ends its loop by itself.
     """
 
-    def __init__(
-        self, drain: Callable[[], None] = lambda: None, leave: Callable[[], None] = lambda: None
-    ) -> None:
+    def __init__(self, drain: Callable[[], None] = lambda: None) -> None:
         self.drain = drain
-        self.leave = leave
+        self.leave: Callable[[], None] = lambda: None
         self.timeout_s = 0.0
         self.exits = True
         self.is_noticed = False

@@ -20,18 +20,8 @@ STAGE_ADVICE: Final = (
 class TrainerRecord:
     """The part of a ``Learner`` or ``Island`` that serves `LearnerCallback`.
 
-    The count is stored with the data position, in checkpoints and at the leader.
-
-    Args:
-        script: the process's declarations and services.
-        view: returns the session's state.
-        call: runs a function on the session, and returns its JSON result on every rank.
-        ending: judges whether the last weights are final.
-
-    Attributes:
-        ending: as given.
-        options: the learner's resolved arguments.
-        is_root: whether this is a single process, or rank 0 of an island.
+    The count is stored with the data position, in checkpoints and at the leader. ``call`` runs a
+    function on the session, and returns its JSON result on every rank.
     """
 
     def __init__(

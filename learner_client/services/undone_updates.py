@@ -103,13 +103,9 @@ class SurvivalCheck:
     def before_write(
         self, fragment: int, names: set[str], name: str, read: Callable[[], Tensor]
     ) -> None:
-        """Begins a check, if one is due.
+        """Begins a check of the parameter ``name``, whose region ``read`` returns, if one is due.
 
-        Args:
-            fragment: the fragment that is about to be written.
-            names: all its parameters.
-            name: the one to follow.
-            read: returns its region in the model.
+        ``names`` are all parameters of the fragment that is about to be written.
         """
         if self._probe is not None and self._probe.name in names:
             self._probe = None

@@ -51,7 +51,6 @@ class Watchdog:
         name: for log lines.
         timeout_s: seconds without progress after which the process exits; 0 never exits.
         may_idle: whether the thread has a reason not to step, such as a complete run.
-        warn: raises a warning in the run.
 
     Attributes:
         has_computed: detects work that the stack does not show. Called only for an idle thread.

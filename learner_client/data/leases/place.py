@@ -12,8 +12,7 @@ LAST_MEETING: Final = MAX_COUNT
 class Rest(NamedTuple):
     """A learner's wait at a meeting, after ``local_step``. Meeting 0 means that it trains.
 
-    Attributes:
-        owed: the fragments with steps that it has yet to push.
+    ``owed`` are the fragments with steps that it has yet to push.
     """
 
     meeting: int = 0

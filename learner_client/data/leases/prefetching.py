@@ -20,8 +20,7 @@ from learner_client.private_names import Warn, private_name
 class Prefetch:
     """Tracks the batches that one pass of a loader has requested, until another caller draws.
 
-    Args:
-        iterator: a result of `calling_iterator`. It is not kept alive, and neither are its workers.
+    It keeps neither the result of `calling_iterator` alive, nor its workers.
     """
 
     def __init__(self, iterator: Any) -> None:  # noqa: ANN401 - a private class

@@ -79,7 +79,6 @@ class LeaseQueue:
     """Hands out one source's leased positions in order. The lock of `LeasedData` guards it.
 
     Attributes:
-        name: the source's name.
         declared: the source as the script last declared it.
         source: the run's record of the source, or the script's declaration until there is a record.
             Its length is 0 if neither states one.
@@ -406,10 +405,8 @@ class LeaseQueue:
     ) -> float:
         """Returns a lease length that gives a mixture the lease count and reserve of one source.
 
-        Args:
-            num_sources: the sources of the mixture.
-            per_sync: the samples that this learner draws from this source in one sync.
-            full_reserve: the samples that would last as long as the reserve of a single source.
+        This learner draws ``per_sync`` samples from this source in one sync. ``full_reserve``
+        samples would last as long as the reserve of a single source.
         """
         # The factor staggers the ends of the leases, so that not all are renewed at once.
         factor = 0.5 + zlib.crc32(self.name.encode()) / 2**32

@@ -38,9 +38,7 @@ def deal(samples: Sequence[Index], sizes: Sequence[int], group: int) -> list[Ind
 class SourceSamples:
     """The samples of one source as the run has recorded it. Without a seed, they are in order.
 
-    Args:
-        source: the source.
-        earlier: the same source's previous `SourceSamples`, whose order is reused if unchanged.
+    It reuses the order of the same source's ``earlier`` samples, if that is unchanged.
     """
 
     def __init__(self, source: DataSource, earlier: SourceSamples | None = None) -> None:

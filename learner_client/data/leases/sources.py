@@ -35,22 +35,8 @@ from learner_client.data.order import is_slow_to_begin
 from learner_client.private_names import Warn
 
 
-def check_length(length: int, leased: int) -> None:
-    """Raises ``CONFIG_CONFLICT`` unless a script's data has the length that the run leases."""
-    if length != leased:
-        theirs = f"{leased} samples" if leased else "endless data"
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
-            f"the run leases {theirs}, the data has {length}; give every learner the same data "
-            f"set, or serve a new run with data_length = {length}",
-        )
-
-
 class LeasedSources:
     """One learner's queues of leases, one for each source. The lock of `LeasedData` guards them.
-
-    Args:
-        warn: raises a warning in the run.
 
     Attributes:
         default: the queue of the default source, which exists before a script asks for it.
@@ -90,9 +76,7 @@ class LeasedSources:
     def on_joined(self, recorded: Sequence[DataSource], data_length: int) -> None:
         """Adopts the sources that the leader has listed in its answer to a join.
 
-        Args:
-            recorded: the run's sources.
-            data_length: the default source's length, or 0 while a script may still replace it.
+        ``data_length`` is the default source's length, or 0 while a script may still replace it.
         """
         listed = self.listed = {source.name: source for source in recorded}
         self._last_asked = None
@@ -230,7 +214,12 @@ class LeasedSources:
         if num_samples and (num_samples < shortest or self._is_separate(separate)):
             return self._open_all([separate])[0]
         if self.is_default_taken and num_samples not in default.lengths:
-            check_length(num_samples, default.length)
+            leased = f"{default.length} samples" if default.length else "endless data"
+            raise UsageError(
+                Reason.CONFIG_CONFLICT,
+                f"the run leases {leased}, the data has {num_samples}; give every learner the same "
+                f"data set, or serve a new run with data_length = {num_samples}",
+            )
         if seed and not num_samples:
             raise UsageError(
                 Reason.CONFIG_CONFLICT,

@@ -17,14 +17,7 @@ _NUM_COLUMNS: Final = 5
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Lease:
-    """A range of the data that the synchronizer has leased to a learner.
-
-    Attributes:
-        lease_id: the lease's id.
-        epoch: pass over the data.
-        start: first position.
-        stop: one past the last position.
-    """
+    """The positions from ``start`` to before ``stop`` in one epoch, as leased to a learner."""
 
     lease_id: int
     epoch: int
@@ -75,7 +68,6 @@ class SavedLeases:
 
     Attributes:
         incarnation: the incarnation to which the leases were granted.
-        queues: the leases of each source.
     """
 
     incarnation: Incarnation

@@ -20,16 +20,12 @@ GLOBAL: Final = ("torch", "python", "numpy")
 
 
 class Generators:
-    """The global random generators, and the ``torch.Generator`` objects of a loader's parts.
-
-    Attributes:
-        seeds: the seeds of the loader's own generators.
-    """
+    """The global random generators, and the ``torch.Generator`` objects of a loader's parts."""
 
     def __init__(self, loader: object) -> None:
         found = (getattr(part, "generator", None) for part in loader_parts(loader))
         own = list({id(x): x for x in found if isinstance(x, torch.Generator)}.values())
-        self.seeds = [x.initial_seed() for x in own]
+        self.own_seeds = [x.initial_seed() for x in own]
         self._torch = {"torch": torch.default_generator} | {str(i): x for i, x in enumerate(own)}
 
     def states(self) -> dict[str, bytes]:
@@ -76,7 +72,6 @@ class Draws:
     """The generators that a loader draws from when it begins one epoch.
 
     Args:
-        generators: the loader's generators.
         known: the `states` of an earlier process, from which the loader is to draw instead.
 
     Attributes:

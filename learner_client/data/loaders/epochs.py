@@ -40,7 +40,6 @@ class Epochs[T]:
     Args:
         loader: any iterable. Its attributes are swapped only briefly, but ``set_epoch`` is called.
         shuffle_seed: with the epoch, it replaces the generator of PyTorch's random samplers.
-        warn: raises a warning in the run.
 
     Attributes:
         place: the place after the last batch.
@@ -68,7 +67,7 @@ class Epochs[T]:
         """Random states from `load`, which apply only to the next start of the loader."""
         self._shuffle_seed = shuffle_seed
         self._generators = Generators(loader)
-        self.seeds = [*self._generators.seeds, shuffle_seed]
+        self.seeds = [*self._generators.own_seeds, shuffle_seed]
         self._remaining_batches: Iterator[tuple[T, int]] | None = None
         """The current epoch's further batches and their sizes; None while no epoch is open."""
         self._states_before_compare: dict[str, bytes] = {}
@@ -125,10 +124,7 @@ class Epochs[T]:
     def skip(self, num_batches: int, draws: Mapping[str, str], shuffle_seed: int | None) -> None:
         """Begins after a number of batches, counted over all epochs.
 
-        Args:
-            num_batches: the batches to skip.
-            draws: the `EpochStart.draws` of the epoch in which they end, if those are known.
-            shuffle_seed: the one for that epoch.
+        ``draws`` and ``shuffle_seed`` are those of the epoch in which they end, as far as known.
         """
         epoch, num_left = self.epoch_after(num_batches)
         self.place = Place(epoch, 0, num_batches - num_left)

@@ -20,7 +20,7 @@ from torch.utils.data import (
 )
 
 from learner_client.data.contents import MAX_VALUES, checksum, values_in
-from learner_client.data.cursor import loader_parts
+from learner_client.data.cursor import loader_parts, nested_parts
 from learner_client.data.record import LoaderKind
 from learner_client.private_names import Warn, private_name
 
@@ -103,9 +103,7 @@ def has_own_batches(loader: object) -> bool:
 
 def follows_local_step(loader: object) -> bool:
     """Whether the loader reads a sampler or stream of this library, which resumes by itself."""
-    # Those classes set this flag. Two levels are searched, since a wrapper may hold them.
-    parts = (x for part in loader_parts(loader) for x in loader_parts(part))
-    return any(getattr(type(x), "follows_local_step", False) for x in parts)
+    return any(getattr(type(x), "follows_local_step", False) for x in nested_parts(loader))
 
 
 def length_of(value: Any) -> int:  # noqa: ANN401 - it may have no length

@@ -20,7 +20,7 @@ from decoupled_diloco.errors import Reason, UsageError
 from learner_client.data.cursor import Cursor, loader_parts
 from learner_client.data.loaders import inspection
 from learner_client.data.loaders.epochs import Epochs
-from learner_client.data.loaders.recognition import Candidate, Continuation, recognize
+from learner_client.data.loaders.recognition import Continuation, recognize
 from learner_client.data.record import EpochStart, LoaderPosition, Place
 from learner_client.data.sources import SourceMeter
 from learner_client.private_names import Warn
@@ -38,6 +38,7 @@ class Reader[T](Cursor[T]):
             itself.
         meter: counts the samples of that sampler or stream, if the size of the batches is known.
         start: the number of batches that the script asked to skip, if it did.
+        shuffle_seed: makes each epoch's order depend only on this seed and the epoch.
         batches_per_step: as a trainer has stated it; None for ``batches``.
         resumed_from: the recorded position that it has continued, if any.
         match: the place in this loader that corresponds to that position, or to the learner's
@@ -54,7 +55,6 @@ class Reader[T](Cursor[T]):
     def __init__(
         self,
         loader: Iterable[T],
-        *,
         start: int | None,
         shuffle_seed: int | None,
         batches_per_step: int | None,
@@ -174,12 +174,8 @@ class Reader[T](Cursor[T]):
     def try_match(self, position: LoaderPosition, *, is_inherited: bool) -> bool:
         """Sets `match`, and returns whether the loader can continue at a recorded position.
 
-        This may start the loader to compare its samples. After True, `resume` or `give_up` must
-        follow.
-
-        Args:
-            position: the recorded position.
-            is_inherited: whether the record is from the run of which this one is a branch.
+        This may start the loader to compare its samples; see `recognize`. After True, `resume` or
+        `give_up` must follow.
         """
         # A loader's saved state is used without comparing samples. After the first epoch, the order
         # depends on random generators that only this state holds, so a comparison would fail. A
@@ -190,13 +186,7 @@ class Reader[T](Cursor[T]):
         elif self.is_self_positioned:
             self.match = None
         else:
-            candidate = Candidate(
-                position.start,
-                position.place,
-                is_current=not position.is_idle,
-                is_inherited=is_inherited,
-            )
-            self.match = recognize(self.epochs, candidate)
+            self.match = recognize(self.epochs, position, is_inherited=is_inherited)
         return self.match is not None
 
     def give_up(self) -> None:

@@ -25,23 +25,7 @@ from learner_client.data.cursor import loader_parts
 from learner_client.data.loaders import inspection
 from learner_client.data.loaders.draws import GLOBAL
 from learner_client.data.loaders.epochs import Epochs
-from learner_client.data.record import EpochStart, Place
-
-
-class Candidate(NamedTuple):
-    """A recorded position at which a loader might continue.
-
-    Attributes:
-        start: the beginning of the recorded epoch.
-        is_current: whether its loader fed the last recorded step. Only then is a loader that has
-            changed, or that cannot be compared, likely to have the same data.
-        is_inherited: whether the record is from the run of which this one is a branch.
-    """
-
-    start: EpochStart
-    place: Place
-    is_current: bool
-    is_inherited: bool
+from learner_client.data.record import EpochStart, LoaderPosition, Place
 
 
 class Continuation(NamedTuple):
@@ -66,16 +50,21 @@ def may_deal_batches(epochs: Epochs[Any], start: EpochStart) -> bool:
     return inspection.has_own_batches(epochs.loader) or may_yield_whole_batches
 
 
-def recognize(epochs: Epochs[Any], candidate: Candidate) -> Continuation | None:
+def recognize(
+    epochs: Epochs[Any], position: LoaderPosition, *, is_inherited: bool
+) -> Continuation | None:
     """Returns the place at which to continue a loader that has not begun, or None.
 
-    Unless the result is None, ``epochs.advance`` or ``epochs.give_up`` must follow.
+    Unless the result is None, ``epochs.advance`` or ``epochs.give_up`` must follow. A position
+    ``is_inherited`` if it is from the run of which this one is a branch.
     """
-    start, place, is_current, is_inherited = candidate
+    start, place = position.start, position.place
+    # A loader that has changed, or cannot be compared, likely has only the last step's data.
+    is_current = not position.is_idle
     if not epochs.can_reach(place.epoch):
         return None
     if is_current and _is_divided_anew(epochs, start):
-        return _match_share(epochs, candidate)
+        return _match_share(epochs, start, place, is_inherited=is_inherited)
     if not (is_alike(epochs, start) or (is_current and _may_be_same(epochs, start, place))):
         return None
     if start.seeds != epochs.seeds and not epochs.is_indexed:
@@ -92,14 +81,14 @@ def recognize(epochs: Epochs[Any], candidate: Candidate) -> Continuation | None:
     return None
 
 
-def _match_share(epochs: Epochs[Any], candidate: Candidate) -> Continuation | None:
+def _match_share(
+    epochs: Epochs[Any], start: EpochStart, place: Place, *, is_inherited: bool
+) -> Continuation | None:
     """Returns where a loader continues whose data is now divided differently, or None.
 
     The recorded count is scaled so that all ranks together skip as many samples as before. A
     loader whose length has changed by another ratio has other data.
     """
-    start = candidate.start
-    place = candidate.place
     doubt = "the data is divided among other learners, ranks or workers than before"
     ratio = Fraction(start.share[1], epochs.share[1])
     if start.share[0] != epochs.share[0] and not _has_same_seeds(epochs, start):
@@ -112,7 +101,7 @@ def _match_share(epochs: Epochs[Any], candidate: Candidate) -> Continuation | No
             return Continuation(place, doubt)
         epochs.give_up()
         may_be_same_data = is_same or (start.length and may_deal_batches(epochs, start))
-        if candidate.is_inherited and not may_be_same_data:
+        if is_inherited and not may_be_same_data:
             return None  # Branches often change their data.
         if start.length and not isinstance(epochs.loader, DataLoader):
             ratio = Fraction(1)  # Its length counts batches.

@@ -39,12 +39,7 @@ _LOG: Final = logging.getLogger("learner_client")
 
 
 class RecordedLoaders:
-    """The script's own loaders, with the positions that they have claimed.
-
-    Args:
-        position: holds the loaded record and its unclaimed positions.
-        warn: raises a warning in the run.
-    """
+    """The script's own loaders, with the positions that they have claimed."""
 
     def __init__(self, position: LoadedPosition, warn: Warn) -> None:
         self._position = position
@@ -65,22 +60,9 @@ class RecordedLoaders:
         shuffle_seed: int | None,
         batches_per_step: int | None = None,
     ) -> Reader[T]:
-        """Registers a `Reader`, without starting its loader.
-
-        Args:
-            loader: any iterable of batches.
-            start: the batches that the script asks to skip; None lets the record decide.
-            shuffle_seed: makes each epoch's order depend only on this seed and the epoch.
-            batches_per_step: as a trainer states it; None for a script's own loop.
-        """
-        reader = _OwnedReader(
-            self,
-            loader,
-            start=start,
-            shuffle_seed=shuffle_seed,
-            batches_per_step=batches_per_step,
-            warn=self._warn,
-        )
+        """Registers a `Reader`, without starting its loader."""
+        reader = _OwnedReader(loader, start, shuffle_seed, batches_per_step, self._warn)
+        reader.owner = self
         self._waiting_readers[next(self._reader_ids)] = reader
         return reader
 
@@ -416,19 +398,17 @@ class RecordedLoaders:
 class _OwnedReader[T](Reader[T]):
     """A reader whose calls as a `Cursor` go through the `RecordedLoaders` that added it."""
 
-    def __init__(self, owner: RecordedLoaders, loader: Iterable[T], **options: Any) -> None:  # noqa: ANN401
-        super().__init__(loader, **options)
-        self._owner = owner
+    owner: RecordedLoaders
 
     def begin(self) -> None:
-        self._owner.begin(self)
+        self.owner.begin(self)
 
     def next_batch(self, *, within_epoch: bool = False) -> T:
-        self._owner.undo_second_skip(self)
+        self.owner.undo_second_skip(self)
         return self.take(within_epoch=within_epoch)
 
     def close(self) -> None:
-        self._owner.close(self)
+        self.owner.close(self)
 
 
 def _is_repeating(epochs: Epochs[Any], recorded: LoaderPosition) -> bool:

@@ -66,10 +66,8 @@ def judge(
 ) -> bool | None:
     """Returns whether probes of the first batch show the recorded data; None if that is unknown.
 
-    Args:
-        recorded: the checksums of its samples in the record.
-        probes: their checksums at each load.
-        is_same_batch: `compare_stable` for the collated batch, which padding may change.
+    The ``probes`` hold the checksums of its samples at each load. ``is_same_batch`` is
+    `compare_stable` for the collated batch, which padding may change.
     """
     if (is_same := compare_stable(recorded, probes)) is not False:
         return is_same or is_same_batch or None  # A differing batch alone proves nothing.
@@ -83,11 +81,7 @@ def judge(
 def judge_lookup(recorded: SampleChecksums, batches: Sequence[object]) -> bool | None:
     """Like `judge`, where the samples are only ids, and the ``collate_fn`` looks up their data.
 
-    Equal ids prove nothing, so this compares the collated batches.
-
-    Args:
-        recorded: the checksums of the first batch in the record.
-        batches: that batch at each load.
+    Equal ids prove nothing, so this compares the collated first batch of each load.
     """
     probes = [checksum_samples([x], recorded) for x in batches]
     if compare_stable(recorded, probes) is not False:
@@ -99,11 +93,9 @@ def judge_lookup(recorded: SampleChecksums, batches: Sequence[object]) -> bool |
 
 
 class SeenSamples(NamedTuple):
-    """The samples of a loader's first batches.
+    """The checksums of the samples in each of a loader's first batches.
 
-    Attributes:
-        checksums: the checksums of each batch's samples.
-        is_lookup: whether the samples are mere numbers, collated without a random draw.
+    With ``is_lookup``, those are mere numbers, collated without a random draw.
     """
 
     checksums: list[SampleChecksums]

@@ -34,7 +34,6 @@ class LeafForm:
 
     Attributes:
         name: the leaf's dotted path.
-        shape: the leaf's shape.
         groups: for each axis of the run's tensor, the leaf's axes that it joins.
         spec: the run's tensor.
         is_known: False if it is a vector only because nothing says what its axes are.

@@ -45,12 +45,7 @@ def name_buffers(
 
 
 class TreeBuffers(ModuleBuffers):
-    """Reads and replaces the leaves of a pytree.
-
-    Args:
-        tree: the buffers.
-        names: the result of `name_buffers`.
-    """
+    """Reads and replaces the leaves of a pytree, whose ``names`` come from `name_buffers`."""
 
     def __init__(self, tree: Tree, names: Mapping[str, str]) -> None:
         super().__init__(nn.Module())

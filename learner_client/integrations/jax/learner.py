@@ -1,8 +1,4 @@
-"""``JaxLearner``: connects a JAX training loop to a run.
-
-The run merges the learners' models in *fragments*, one in each *round*. The *published* parameters
-are the merged ones.
-"""
+"""``JaxLearner``: connects a JAX training loop to a run."""
 
 import logging
 import time
@@ -196,13 +192,8 @@ class JaxLearner(Learner):
         It waits until the devices have finished the previous step, but not this one. A loss or a
         count of tokens that is an array is therefore reported one step later.
 
-        Args:
-            params: the result of the step.
-            opt_state: likewise.
-            others: the step's ``buffers`` and ``private``, as far as the learner has them.
-            num_tokens: as for ``Learner.step``.
-            loss: likewise.
-            num_samples: likewise.
+        The trees are the results of the step, with ``buffers`` and ``private`` if the learner has
+        them. The other arguments are those of ``Learner.step``.
 
         Returns:
             The `state` on which the loop must continue, with the fleet's updates in it.

@@ -28,11 +28,8 @@ def check_statistics(
 ) -> None:
     """Raises ``CONFIG_INVALID`` for batch statistics outside ``buffers``.
 
-    Args:
-        params: the parameters.
-        local: the trees that the run does not hold. They may copy the parameters and the buffers.
-        buffers: the tree that the run averages.
-        declared: the keys of ``axes``. A leaf's full name there says that it is trained.
+    The ``local`` trees are those that the run does not hold. They may copy the parameters and the
+    buffers. A leaf whose full name is ``declared`` in ``axes`` is trained.
     """
     misplaced = {params.label: [name for name in _variances(params.leaves) if name not in declared]}
     for tree in () if _variances(buffers.leaves) else local:
@@ -61,7 +58,6 @@ class CopyCheck:
     undone a few updates. The check waits for the devices, so it is idle if there is no copy.
 
     Args:
-        params: the parameters.
         copies: each unknown copy, as its tree and the parameter's name by each leaf's.
     """
 

@@ -1,10 +1,7 @@
 """Lets the learner read and write a pytree, by implementing ``Parameters``.
 
-The run exchanges a model in *fragments*. Each is one fp32 vector on the host, made of *pieces* of
-tensors. A piece maps to *boxes* of a leaf, which have a (start, stop) for each axis.
-
-A fragment's *pushed* values are those that this learner last sent, and its *published* values are
-the result of the run's merge.
+Each piece of a fragment maps to boxes of a leaf. A fragment's *pushed* values are those that this
+learner last sent.
 """
 
 import logging
@@ -38,7 +35,6 @@ class TreeParameters:
     """Reads and replaces the leaves of a pytree by fragment.
 
     Args:
-        tree: the parameters.
         forms: one for each leaf.
         state: the optimizer's, whose copies of the weights move with each write.
         buffers: the tree that the run averages.
@@ -46,7 +42,6 @@ class TreeParameters:
 
     Attributes:
         tensors: the name, shape and dtype under which the run holds each leaf.
-        buffers: as given.
     """
 
     def __init__(

@@ -24,13 +24,8 @@ class JaxEvaluator(Evaluator):
             for copy in evaluator:
                 copy.record(loss=held_out_loss(evaluator.params))
 
-    Args:
-        params: gives the structure, dtypes and shardings.
-        buffers: likewise, if the learners have any.
-        axes: as the learners declare them.
-        tied: likewise.
-        rename: likewise.
-        options: as for ``Evaluator``.
+    ``params`` and ``buffers`` give the structure, dtypes and shardings. Declare ``axes``, ``tied``
+    and ``rename`` as the learners do. The other arguments are those of ``Evaluator``.
     """
 
     def __init__(

@@ -60,7 +60,6 @@ class _LocalTree:
     """A tree that the run does not hold, so that no published copy can repair it after NaN.
 
     Attributes:
-        tree: holds the state.
         copies: the mirrors that began as the weights, and whose purpose is unknown.
 
     Raises:
@@ -129,9 +128,7 @@ class PrivateState(_LocalTree):
 class TreeState(_LocalTree):
     """The ``InnerState`` of an optax optimizer, or of any other pytree of arrays and numbers.
 
-    Args:
-        opt_state: the script's pytree.
-        params: the parameters, if the state is to follow their updates.
+    With ``params``, the state follows their updates.
 
     Raises:
         UsageError: ``CONFIG_INVALID`` for any other leaf, and for a schedule-free optimizer.

@@ -27,10 +27,8 @@ class Tree:
 
     Args:
         label: what messages call it, which is also the learner's attribute for it.
-        value: the script's pytree.
 
     Attributes:
-        label: as given.
         leaves: by their dotted paths.
 
     Raises:

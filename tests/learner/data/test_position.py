@@ -536,14 +536,14 @@ def test_a_smaller_branch_begins_a_new_stream_at_its_start():
 def test_a_trainer_gets_its_epochs_and_prefetched_batches_again(tmp_path):
     with started(tmp_path) as (learner, step):
         batches = learner.resume_loader(range(5))
-        assert (list(batches.rest_of_epoch()), batches.is_resumed) == ([0, 1, 2, 3, 4], False)
+        assert (list(batches.rest_of_epoch()), batches.reader.match) == ([0, 1, 2, 3, 4], None)
         assert list(islice(batches.rest_of_epoch(), 3)) == [0, 1, 2]
-        batches.num_ahead = 1
+        batches.reader.num_ahead = 1
         step()
     with started(tmp_path) as (learner, _):
         batches = learner.resume_loader(range(5), set_epoch=(epochs := []).append)
-        assert (batches.place, batches.is_resumed, next(batches)) == ((1, 2, 7), True, 2)
-        batches.end_epoch()
+        assert (batches.place, bool(batches.reader.match), next(batches)) == ((1, 2, 7), True, 2)
+        batches.reader.epochs.end_epoch()
         assert (next(batches), epochs) == (0, [1, 2])
 
 
