@@ -4,6 +4,7 @@ import contextlib
 import functools
 import hashlib
 import inspect
+import re
 import sys
 import sysconfig
 from collections.abc import Iterable
@@ -29,7 +30,8 @@ def script_digest(own_words: Iterable[str]) -> str:
     """
     arguments = "\0".join(sys.argv[1:])
     for word in own_words:
-        arguments = arguments.replace(word, "")
+        # The id "a" is not in `--batch`, nor "0" in `0.01`. Each site would hash other remains.
+        arguments = re.sub(rf"(?<![^\W_])(?<!\d\.){re.escape(word)}(?![^\W_]|\.\d)", "", arguments)
     digest = hashlib.sha256(_code_digest() + arguments.encode(errors="replace"))
     for path in (x.rpartition("=")[2] for x in sys.argv[1:]):
         if path.endswith(_CONFIGURATION):

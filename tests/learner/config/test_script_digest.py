@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-pytestmark = pytest.mark.integration
+from learner_client.config.script_digest import script_digest
 
 FILES = {
     "train.py": "import model.net\n"
@@ -17,6 +17,7 @@ FILES = {
 }
 
 
+@pytest.mark.integration
 def test_the_digest_changes_with_all_that_the_script_uses(tmp_path):
     def digest(name, changed="", *arguments):
         (tmp_path / name / "model").mkdir(parents=True)
@@ -30,3 +31,14 @@ def test_the_digest_changes_with_all_that_the_script_uses(tmp_path):
     assert digest("argument", "", "--out=a-0", "--fast") != first
     for number, file in enumerate(("train.py", "model/net.py", "settings.yaml")):
         assert digest(str(number), file, "--out=a-0") != first
+
+
+@pytest.mark.parametrize("ids", ["ab", "01"])
+def test_a_short_id_is_not_taken_out_of_other_words(monkeypatch, ids):
+    def digest(learner_id, rate="0.01"):
+        arguments = ["--batch=16", f"--rate={rate}", "--decay=0.1", f"--log=site_{learner_id}.txt"]
+        monkeypatch.setattr(sys, "argv", ["train.py", *arguments])
+        return script_digest([learner_id])
+
+    first, second = ids
+    assert digest(first) == digest(second) != digest(first, rate="0.001")
