@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import os
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -24,7 +25,6 @@ State = tuple[Floats, Floats, Floats]
 _HASHED_SLABS: Final = 4
 """A single thread hashes so many at once: they fit the cache, and it rarely waits for the GIL."""
 
-_LINE_BYTES: Final = 64
 _LEAST_STREAMED_BYTES: Final = 1 << 18
 
 _pools: Final[dict[int, ThreadPoolExecutor]] = {}
@@ -51,17 +51,10 @@ def bind[T](loop: Callable[..., T], memory: object, *arguments: object) -> Calla
 
 def copy(source: Floats | memoryview, target: Floats | memoryview) -> None:
     """Copies contiguous memory into as many other bytes, without the GIL."""
-    given, room = (np.frombuffer(x, np.uint8) for x in (source, target))
-    given = given.reshape(room.shape)
-    if len(room) < _LEAST_STREAMED_BYTES:
-        room[:] = given
-        return
+    size = memoryview(target).nbytes
     # The C library's copy reads each line of the target first, unless it is far larger than this.
-    start = -room.ctypes.data % _LINE_BYTES
-    stop = len(room) - (len(room) - start) % _LINE_BYTES
-    room[:start] = given[:start]
-    load().copy(given.ctypes.data + start, room.ctypes.data + start, (stop - start) // 4)
-    room[stop:] = given[stop:]
+    move = ctypes.memmove if size < _LEAST_STREAMED_BYTES else load().copy
+    move(address_of(target, size, writes=True), address_of(source, size), size)
 
 
 def carry_over(

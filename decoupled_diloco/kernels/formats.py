@@ -98,7 +98,7 @@ def _describe(kind: int, block: int, num_elements: int) -> tuple[int, int, int, 
 
 def address_of(buffer: NDArray[np.generic] | memoryview, size: int, *, writes: bool = False) -> int:
     """Returns where contiguous memory begins. Raises ValueError unless it has ``size`` bytes."""
-    view = buffer if isinstance(buffer, memoryview) else buffer.data
+    view = memoryview(buffer)
     if view.nbytes != size:
         raise ValueError(f"a buffer has {view.nbytes} bytes instead of {size}")
     if not size:

@@ -7,7 +7,7 @@ take addresses, so that `machine_code` can call them without Numba. `backend` ch
 
 from typing import Final
 
-from numpy import float32, float64, int32, int64
+from numpy import float32, float64, int32, int64, uint8
 
 from decoupled_diloco.kernels.formats import TILE, Kind, Located
 from decoupled_diloco.kernels.lanes import (
@@ -42,6 +42,7 @@ from decoupled_diloco.kernels.tiles import (
 
 _LOCATED: Final = "UniTuple(int64, 4)"
 _STATE: Final = "UniTuple(int64, 3)"
+_LINE_BYTES: Final = 64
 
 
 @inlined
@@ -285,10 +286,17 @@ def carry_over(values_at: int, pushed_at: int, published_at: int, count: int) ->
 
 
 @compiled(*["int64"] * 3)
-def copy(source_at: int, target_at: int, count: int) -> None:
-    """Copies ``count`` words of four bytes past the caches; at least 4 * `WIDTH`."""
-    source = pointer_to(source_at, int32)
-    target = pointer_to(target_at, int32)
+def copy(target_at: int, source_at: int, num_bytes: int) -> None:
+    """Like ``memcpy`` for at least 512 bytes, but the target's whole lines bypass the caches."""
+    start = -target_at % _LINE_BYTES
+    stop = num_bytes - (num_bytes - start) % _LINE_BYTES
+    for low, high in ((0, start), (stop, num_bytes)):
+        for i in range(low, high, WIDTH):
+            values = load(pointer_to(source_at, uint8), i, high - i)
+            store(pointer_to(target_at, uint8), i, high - i, values)
+    source = pointer_to(source_at + start, int32)
+    target = pointer_to(target_at + start, int32)
+    count = (stop - start) // 4
     # The processor reads ahead only within a page, so four places at once keep the memory busier.
     # They lie an odd number of lines apart, or else they would compete for the same cache sets.
     part = ((count // (4 * WIDTH) - 1) | 1) * WIDTH
@@ -296,5 +304,5 @@ def copy(source_at: int, target_at: int, count: int) -> None:
         for k in range(4):
             stream(target, k * part + i, WIDTH, load(source, k * part + i, WIDTH))
     for i in range(4 * part, count, WIDTH):
-        stream(target, i, count - i, load(source, i, count - i))
+        stream(target, i, WIDTH, load(source, i, WIDTH))
     finish_streams()
