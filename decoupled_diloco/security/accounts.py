@@ -6,6 +6,7 @@ as the account that it has logged in to. Root is admitted too: it can read every
 """
 
 import contextlib
+import functools
 import ipaddress
 import os
 import socket
@@ -99,6 +100,7 @@ def _search(client: Endpoint, server: Endpoint) -> bool:
     return False
 
 
+@functools.lru_cache(maxsize=16)  # Every call asks about the same few addresses.
 def _address(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address:
     """Parses an address. gRPC reaches IPv4 addresses through IPv6 sockets, which map them."""
     address = ipaddress.ip_address(host)
