@@ -4,7 +4,7 @@ import signal
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, ExitStack
 from pathlib import Path
-from statistics import median
+from statistics import mean
 from typing import Final
 
 import click
@@ -13,13 +13,15 @@ from benchmarks.cost.fleet import Fleet, running
 from benchmarks.cost.measurements import LEARNERS
 from benchmarks.harness.released import LATEST, ROOT, built
 from benchmarks.speed import stall
-from benchmarks.speed.measuring import summary
+from benchmarks.speed.measuring import ratios, summary
 from decoupled_diloco.kernels import this_platform
 from decoupled_diloco.recipes import FAST
 from diloco_fleet.report.text import markdown_table
 
 CODECS: Final = ("bf16", "int4")
-_SYNCS_PER_TURN: Final = 4
+_SYNCS_PER_TURN: Final = 2
+_LONG_TURN: Final = 4
+"""A turn of the hub or of the step takes about as long as so many turns of syncs."""
 _WIDE: Final = 2048
 _STALL: Final = (30.0, 16, 0.2, FAST)
 """Millions of parameters, steps, seconds per step and recipe, for `stall.run_fleet`."""
@@ -28,10 +30,10 @@ _STALL: Final = (30.0, 16, 0.2, FAST)
 def sync_seconds(
     sources: Sequence[Path], millions: float, codec: str, turns: int
 ) -> list[list[float]]:
-    """Returns the wall time of each sync of each source's fleet, under Nesterov."""
+    """Returns the mean wall time of a sync in each turn of each source's fleet, under Nesterov."""
 
-    def measure(fleet: Fleet) -> list[float]:
-        return [fleet.synchronise().seconds for _ in range(_SYNCS_PER_TURN)]
+    def measure(fleet: Fleet) -> float:
+        return mean(fleet.synchronise().seconds for _ in range(_SYNCS_PER_TURN))
 
     return _in_turns([running(x, millions, codec, LEARNERS) for x in sources], measure, turns)
 
@@ -39,11 +41,11 @@ def sync_seconds(
 def hub_seconds(sources: Sequence[Path], millions: float, turns: int) -> list[list[float]]:
     """Returns the CPU time of each source's synchronizer in each sync of a wide model."""
 
-    def measure(fleet: Fleet) -> list[float]:
+    def measure(fleet: Fleet) -> float:
         began = fleet.leader.process.cpu_s()
         fleet.synchronise()
         fleet.settle()
-        return [fleet.leader.process.cpu_s() - began]
+        return fleet.leader.process.cpu_s() - began
 
     fleets = [running(x, millions, "int4", LEARNERS, recipe=FAST, width=_WIDE) for x in sources]
     return _in_turns(fleets, measure, turns)
@@ -57,7 +59,7 @@ def step_seconds(released: Path, turns: int) -> list[list[float]]:
 
 def _in_turns(
     starts: Sequence[AbstractContextManager[Fleet]],
-    measure: Callable[[Fleet], list[float]],
+    measure: Callable[[Fleet], float],
     turns: int,
 ) -> list[list[float]]:
     """Measures each fleet, after one sync that warms up.
@@ -74,7 +76,7 @@ def _in_turns(
         order = list(zip(fleets, seconds, strict=True))
         for _ in range(turns):
             for fleet, own in order:
-                own.extend(measure(fleet))
+                own.append(measure(fleet))
                 fleet.settle()
             order.reverse()
     return seconds
@@ -84,7 +86,7 @@ def _in_turns(
 @click.option("--codec", "codecs", type=click.Choice(CODECS), multiple=True, default=CODECS)
 @click.option("--millions", type=click.FloatRange(0.1), default=100, help="Size of the model.")
 @click.option(
-    "--turns", type=click.IntRange(1), default=4, help=f"Turns of {_SYNCS_PER_TURN} syncs each."
+    "--turns", type=click.IntRange(1), default=16, help=f"Turns of {_SYNCS_PER_TURN} syncs each."
 )
 @click.option(
     "--released",
@@ -105,13 +107,18 @@ def main(codecs: Sequence[str], millions: float, turns: int, released: Path | No
         model = f"{millions:g}M x {LEARNERS}"
         for codec in codecs:
             times[f"full sync, {model}, {codec}"] = sync_seconds(sources, millions, codec, turns)
-        times[f"hub's CPU in a sync, {model}, {_WIDE} wide"] = hub_seconds(sources, millions, turns)
-        times[f"`learner.step`, {_STALL[0]:g}M x 2"] = step_seconds(released, -(-turns // 2))
+        few = -(-turns // _LONG_TURN)
+        times[f"hub's CPU in a sync, {model}, {_WIDE} wide"] = hub_seconds(sources, millions, few)
+        times[f"`learner.step`, {_STALL[0]:g}M x 2"] = step_seconds(released, few)
     rows = [
-        [case, summary(today), summary(before), f"{median(today) / median(before):.2f}"]
+        [
+            case,
+            *map(summary, (today, before, ratios(today, before))),
+            f"{sum(today) / sum(before):.2f}",
+        ]
         for case, (today, before) in times.items()
     ]
-    print(markdown_table(["seconds", "today", LATEST, "ratio"], rows))
+    print(markdown_table(["seconds", "today", LATEST, "ratio in a turn", "ratio of totals"], rows))
     print(f"Today's hub flattens with {this_platform().kernels}.")
 
 
