@@ -40,8 +40,8 @@ from learner_client.services import termination
 from learner_client.services.hooks import StepHooks, optimizer_options
 from learner_client.services.schedule import GlobalSchedule
 from learner_client.services.script import ScriptWarning
-from learner_client.session import Session, View
-from learner_client.state.view import grant_of
+from learner_client.session import Session
+from learner_client.state.view import View
 
 
 class Learner(Participant):
@@ -294,7 +294,7 @@ class Learner(Participant):
     @property
     def _step_and_progress(self) -> tuple[int, RunProgress]:
         exchange = self._root.exchange
-        grant_of(exchange)  # Raises before the join.
+        _ = exchange.grant  # Raises before the join.
         return exchange.core.local_step, self._root.progress
 
     def _call[T](self, name: str, work: Callable[[Session], T]) -> T:

@@ -14,10 +14,14 @@ from decoupled_diloco.values.urls import Url
 from learner_client.checkpoint.snapshots import SnapshotDirectory
 from learner_client.checkpoint.stateful import Stateful
 from learner_client.config.automatic import select
-from learner_client.config.environment import ScriptSettings, choose_mode, read_environment
+from learner_client.config.environment import (
+    ScriptSettings,
+    choose_mode,
+    local_settings,
+    read_environment,
+)
 from learner_client.config.settings import ClientSettings, check_connections
 from learner_client.monitoring.journal import LearnerJournal
-from learner_client.sync.local import local_settings
 from learner_client.transport.base import Transport
 from learner_client.transport.runtime import Runtime
 

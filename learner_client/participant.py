@@ -54,10 +54,12 @@ from learner_client.services.script import LoopProbe, Script, ScriptWarning
 from learner_client.services.trainer_record import TrainerRecord
 from learner_client.services.undone_updates import UndoneUpdates
 from learner_client.services.watchdog import Watchdog
-from learner_client.session import CLOSE_S, ProcessState, Session, View
+from learner_client.session import CLOSE_S, Session
+from learner_client.state.view import View
 from learner_client.step.readings import StepReadings
 from learner_client.step.rest import Outcome
 from learner_client.sync.carrier import DividedModel
+from learner_client.sync.link import ProcessState
 
 _LOG: Final = logging.getLogger("learner_client")
 _ALONE_LINE: Final = "diloco: training alone, without a fleet; `diloco run -- COMMAND` starts one"
@@ -926,7 +928,7 @@ class Participant(ABC):
             SystemExit: see ``exit_on_sigterm``.
         """
         if self._session is not None:
-            self._session.exchange.connection.warnings.keep_for_leave()
+            self._session.exchange.connection.keep_warnings_for_leave()
         # After SIGTERM, all ranks raise at the same step boundary.
         is_stop = kind in (None, SystemExit, StopIteration) and termination.is_requested()
         # A stop must not look like the end of the training. In a run without a length, that matters

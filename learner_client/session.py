@@ -1,47 +1,64 @@
 """A learner's session: it joins a run, ends inner steps, waits for updates and leaves.
 
 It is the ``Learner`` of examples/reference.py with a network in place of the inbox. It installs
-nothing in the process. `wiring` builds its components.
+nothing in the process.
 """
 
 import asyncio
 import contextlib
+import dataclasses
 import logging
+import os
+import socket
 import time
 from collections.abc import Callable, Iterator, Mapping
+from pathlib import Path
 from typing import Final
 
 import torch
 
+from decoupled_diloco import fault_points
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.recipes import AUTO_RECIPE
 from decoupled_diloco.rpc.frozen import FrozenTensor
 from decoupled_diloco.values.endings import SCRIPT_ENDED, RunProgress
+from learner_client.checkpoint.finder import RunFacts
 from learner_client.checkpoint.registry import Registry
 from learner_client.checkpoint.saved_state import saved_state_from
+from learner_client.checkpoint.snapshots import SnapshotExchange
 from learner_client.checkpoint.training_state import TrainingState
+from learner_client.config.script_digest import script_digest
 from learner_client.core.connection import Event, State
 from learner_client.core.progress import Reminder
 from learner_client.core.reports import Signals
 from learner_client.core.token_estimate import TokenEstimate
+from learner_client.data.leased_data import LeasedData
 from learner_client.data.leases.values import LeaseProgress
 from learner_client.model import pretrained
-from learner_client.model.parameters import Parameters
+from learner_client.model.module_buffers import buffers_of
+from learner_client.model.parameters import KnowsModel, Parameters, module_parameters_in
+from learner_client.model.saved_forms import add_tokenizer, export_names_of
+from learner_client.monitoring.journal import LearnerJournal
+from learner_client.monitoring.metrics import LearnerCollector, serve_metrics
 from learner_client.monitoring.overhead import OverheadMeter
+from learner_client.monitoring.progress import ProgressLines
 from learner_client.monitoring.status import LearnerStatus, not_joined, status_of
 from learner_client.options import LearnerOptions
+from learner_client.state.exchange import Exchange
 from learner_client.state.grants import Grant
-from learner_client.state.view import View, count_not_final, grant_of, is_finished, view_of
+from learner_client.state.view import View, count_not_final, is_finished, view_of
+from learner_client.step.boundary import Boundary, DivergenceGuard
 from learner_client.step.rest import Outcome, deliver, rest
 from learner_client.sync import join_wait
-from learner_client.sync.buffer_sync import Fetched
-from learner_client.sync.carrier import DividedModel
-from learner_client.sync.local import LocalRun
+from learner_client.sync.buffer_sync import BufferSync, Fetched
+from learner_client.sync.carrier import DividedModel, carrier_of
+from learner_client.sync.link import Identity, LearnerLink, ProcessState
+from learner_client.sync.local import LocalExchange, LocalRun
+from learner_client.sync.routes import Routes
+from learner_client.sync.state_manager import StateManager
 from learner_client.sync.worker import Worker
+from learner_client.transport.leaders import LeaderSearch
 from learner_client.transport.runtime import Runtime
-from learner_client.wiring import Components, ProcessState
-
-__all__ = ["CLOSE_S", "ProcessState", "Session", "View"]
 
 _LOG = logging.getLogger("learner_client.learner")
 CLOSE_S: Final = 5.0
@@ -66,17 +83,19 @@ class Session:
         tokens_per_step: see `Identity`.
 
     Attributes:
-        parameters: as given.
         exchange: shared with the background thread.
         data: the leased samples.
         states: saves and restores the training state.
         metrics: the Prometheus collector.
         module: the model, or rank 0's part of it; None for other ``Parameters``.
+        frozen: the frozen parameters, as they were at the join.
 
     Raises:
         UsageError: the options are incomplete or in conflict.
     """
 
+    frozen: tuple[FrozenTensor, ...] = ()
+    _search: LeaderSearch | None = None
     _worker: Worker | LocalRun | None = None
     _task: asyncio.Task[None] | None = None
     _stepped_at = 0.0
@@ -93,30 +112,76 @@ class Session:
         training_state: Callable[[], TrainingState] | None,
         tokens_per_step: int,
     ) -> None:
-        self._components = components = Components(
-            options,
-            parameters,
-            registry,
-            meter=meter,
-            process=process,
-            training_state=training_state,
-            tokens_per_step=tokens_per_step,
-        )
-        self.parameters = parameters
-        self.exchange = components.exchange
-        self.data = components.data
-        self.states = components.states
-        self.metrics = components.metrics
-        self.module = components.module
-        self._boundary = components.boundary
-        self._buffers = components.buffers
-        self._monitor = components.monitor
-        self._join_timeout_s = options.join_timeout_s
-        self._last_sync_s = _LAST_SYNC_SHARE * options.client.stop_timeout_s
-        self._clock = (options._runtime or Runtime()).step_clock
-        self._tokens = TokenEstimate()
+        client = options.client
+        address = options.address
+        if not (options.is_local or options._transport):
+            address = address or client.required("address")
+        self._name = name = options.learner_id or client.required("learner_id")
+        self._security = security = options.load_security()
+        self._options = options
         self._meter = meter
         self._process = process
+        self._runtime = options._runtime or Runtime()
+        self._clock = self._runtime.step_clock
+        self._tokens = TokenEstimate()
+        self._progress_lines = ProgressLines()
+        # A journal that is given as a path is opened at the join.
+        given = options.journal
+        self._journal = given if isinstance(given, LearnerJournal) else LearnerJournal(None)
+        self._identity = Identity(
+            learner_id=name,
+            run_id=options.run_id or "",
+            site=client.site,
+            labels={
+                "pid": str(os.getpid()),
+                "host": socket.gethostname(),
+                **(options.labels or {}),
+            },
+            fingerprints=dict(options.fingerprints or {}),
+            script=script_digest((name, str(address))),
+            tokens_per_step=tokens_per_step,
+        )
+        self.exchange = exchange = (LocalExchange if options.is_local else Exchange)(
+            name,
+            on_change=lambda change: self._journal.on_change(change),  # noqa: PLW0108
+            is_divided=isinstance(parameters, DividedModel),
+        )
+        self.data = data = _create_leased_data(exchange)
+        self.metrics = LearnerCollector(name, exchange, meter, security, lambda: data.status.wait_s)
+
+        self.parameters = parameters
+        self._carrier = carrier_of(parameters)
+        self._model = parameters if isinstance(parameters, KnowsModel) else None
+        wrapped = [x for each in module_parameters_in(parameters) for x in each.observers]
+        self._observers = wrapped if self._model is None else self._model.observers
+        snapshots = SnapshotExchange(name)
+        self._boundary = Boundary(self._carrier, exchange, data=data, snapshots=snapshots)
+        self._divergence = DivergenceGuard(name, exchange)
+        buffers = buffers_of(parameters, options.merged_buffers or ())
+        self._buffers = BufferSync(name, None if options.is_local else buffers, exchange)
+        self.module = None if buffers is None else buffers.module
+        self.states = StateManager(
+            name,
+            exchange,
+            registry,
+            options,
+            snapshots=snapshots,
+            resume_point=self._boundary.saved_state,
+            training_state=training_state,
+        )
+        if not options.is_local:
+            self._search = LeaderSearch(
+                address,
+                name=name,
+                learner_id=name,
+                run_id=self._identity.run_id,
+                security=security,
+                transport=options._transport,
+                connect=options._connect,
+                runtime=self._runtime,
+                on_move=lambda move: self._journal.on_move(move),  # noqa: PLW0108
+                connections=options.connections or 0,
+            )
 
     # -- join --------------------------------------------------------------------------------
 
@@ -127,11 +192,11 @@ class Session:
             self.exchange.allow_waiting()
             worker.start_thread()
         with self._joining(), contextlib.closing(connection.errands):
-            waiting = connection.join_progress, self._join_timeout_s, connection.errands
+            waiting = connection.join_progress, self._options.join_timeout_s, connection.errands
             join_wait.wait_for(connection.synced, *waiting)
             self._begin(join_wait.wait_for(self._buffers.fetch(), *waiting))
         if isinstance(worker, Worker):
-            self._monitor.progress.start(self._stepped_at)
+            self._progress_lines.start(self._stepped_at)
 
     async def join_in_loop(self) -> None:
         """Like `join`, but runs the background work in the current event loop."""
@@ -140,7 +205,7 @@ class Session:
         if isinstance(worker := self._open_worker(loop), Worker):
             self._task = loop.create_task(worker.run())
         with self._joining(), contextlib.closing(connection.errands):
-            patience = connection.join_progress, self._join_timeout_s
+            patience = connection.join_progress, self._options.join_timeout_s
             await join_wait.await_for(connection.synced, *patience)
             self._begin(await join_wait.await_for(self._buffers.fetch(), *patience))
 
@@ -151,15 +216,50 @@ class Session:
             )
         self.exchange.connection.errands.open(loop)
         self.states.before_join()
-        self._worker, self._monitoring = self._components.open_worker()
+        options = self._options
+        if isinstance(environ := options._environ, Mapping) and fault_points.VARIABLE in environ:
+            fault_points.arm(environ)  # For `diloco chaos run`.
+        with contextlib.ExitStack() as opened:
+            if isinstance(options.journal, str | Path):
+                self._journal = LearnerJournal(Path(options.journal))
+                opened.callback(self._journal.close)
+            insecure = self._security.insecure or options.client.is_page_open
+            opened.enter_context(
+                serve_metrics(options.metrics_address, self.metrics, insecure=insecure)
+            )
+            self._worker = self._new_worker()
+            self._monitoring = opened.pop_all()
         return self._worker
+
+    def _new_worker(self) -> Worker | LocalRun:
+        self.frozen = frozen = () if self._model is None else self._model.frozen_tensors()
+        if (settings := self._options.settings) is not None:
+            self.states.restore(RunFacts())
+            self.data.begin(settings)
+            return LocalRun(self.exchange, self._carrier, settings, self.states.saved, frozen)
+        search = self._search
+        assert search is not None, "a learner of a fleet"
+        export_names = export_names_of(self.parameters)
+        self._buffers.copy_initial(add_tokenizer(export_names, self._options.tokenizer))
+        arrivals = self.exchange.connection.join_progress
+        link = LearnerLink(
+            identity=dataclasses.replace(self._identity, frozen=frozen, export_names=export_names),
+            exchange=self.exchange,
+            data=self.data,
+            snapshots=self.states.snapshots,
+            carrier=self._carrier,
+            transport=search.transport,
+            routes=Routes(self._name, search.transport, search.dial, arrivals),
+            runtime=self._runtime,
+        )
+        return Worker(link, search, self.states, self._buffers, self._process)
 
     @contextlib.contextmanager
     def _joining(self) -> Iterator[None]:
         try:
             yield
         except TimeoutError:
-            error = not_joined(self.exchange, self._join_timeout_s)
+            error = not_joined(self.exchange, self._options.join_timeout_s)
             self.close("gave up joining")
             raise error from None
         except BaseException as failure:
@@ -171,7 +271,7 @@ class Session:
         saved = self.states.saved
         self._boundary.begin(saved)
         self._buffers.begin(buffers, is_restored=saved is not None and not self.view.finished)
-        self.states.begin(self._monitor.journal, is_finished=self.view.finished)
+        self.states.begin(self._journal, is_finished=self.view.finished)
         if saved is not None:
             saved.published.clear()  # Otherwise these copies outlive the updates that replace them.
             self._wake()
@@ -186,19 +286,18 @@ class Session:
             self.exchange.claim_fine_tuning()
         self._stepped_at = self._clock()
         self._is_training = True
-        self._monitor.journal.on_join(self.exchange)
+        self._journal.on_join(self.exchange)
 
     def start_observers(self) -> None:
         """Tells the observers of the join. Call it once all ranks have restored their state."""
         # Until the first full sync, all learners may still be loading the run's first weights.
         is_trained = self.view.global_step >= len(self.exchange.core.versions)
-        for observer in self._components.observers:
+        for observer in self._observers:
             observer.on_join(is_trained=is_trained)
 
     def _is_pretrained(self) -> bool:
         if self.module is not None:
             return pretrained.is_pretrained(self.module)
-        assert self.exchange.layout is not None, "joined"
         vectors = {i: x for i, x in self.exchange.bases.items() if isinstance(x, torch.Tensor)}
         return pretrained.are_pretrained(self.exchange.layout, vectors)
 
@@ -217,8 +316,8 @@ class Session:
         self.exchange.record_signals(signals)
         self.states.before_step()
         self._check_model()
-        if has_diverged := self._components.divergence.needs_restore():
-            self.discard_progress()
+        if has_diverged := self._divergence.needs_restore():
+            self.exchange.void_progress()
         if isinstance(worker, LocalRun):
             worker.publish_due(num_tokens)
 
@@ -237,11 +336,11 @@ class Session:
         self._report(num_tokens, loss, progress, began)
 
     def _check_model(self) -> None:
-        if self._components.model is not None and self.exchange.layout is not None:
-            self._components.model.check_step(self.exchange.layout)
-        for observer in self._components.observers:
+        if self._model is not None:
+            self._model.check_step(self.exchange.layout)
+        for observer in self._observers:
             if observer.on_step():
-                self.discard_progress()
+                self.exchange.void_progress()
 
     def _report(
         self, num_tokens: int, loss: float | None, progress: LeaseProgress, began: float
@@ -257,10 +356,10 @@ class Session:
             progress=progress,
         )
         self._wake()
-        self._monitor.journal.on_step(
+        self._journal.on_step(
             self.exchange, num_tokens=num_tokens, loss=loss, step_s=loop_s, overhead_s=now - began
         )
-        self._monitor.progress.on_step(self.exchange, now)
+        self._progress_lines.on_step(self.exchange, now)
 
     # -- wait --------------------------------------------------------------------------------
 
@@ -292,11 +391,12 @@ class Session:
         # Rounds without new steps would shorten a run whose length is counted in rounds.
         may_deliver = run.data_mode == "leases" and not run.total_global_steps
         if is_last and self.view.draining and may_deliver:
-            deliver(self.exchange, self.data, cross, self._last_sync_s)
-        offline_s = self._join_timeout_s if is_last else offline_s
+            most_s = _LAST_SYNC_SHARE * self._options.client.stop_timeout_s
+            deliver(self.exchange, self.data, cross, most_s)
+        offline_s = self._options.join_timeout_s if is_last else offline_s
         outcome = rest(self.exchange, self.data, cross, is_last=is_last, offline_s=offline_s)
         if outcome is Outcome.MET:
-            self._monitor.journal.write("met", is_last=is_last)  # The launcher reads it.
+            self._journal.write("met", is_last=is_last)  # The launcher reads it.
         return outcome
 
     def adopt_published(self, timeout_s: float | None) -> None:
@@ -333,7 +433,7 @@ class Session:
             return
         _LOG.warning(
             "%s: the run's token budget is probably spent; waiting for the synchronizer",
-            self._components.name,
+            self._name,
         )
         while not (connection.online or connection.is_final or connection.failure):
             time.sleep(_POLL_S)
@@ -354,7 +454,7 @@ class Session:
                 return False
             if reminder.is_due():
                 text = "%s: updates are still arriving; the model is at global step %d"
-                _LOG.info(text, self._components.name, self.exchange.core.global_step)
+                _LOG.info(text, self._name, self.exchange.core.global_step)
 
     # -- leave -------------------------------------------------------------------------------
 
@@ -362,7 +462,7 @@ class Session:
         """Writes the last checkpoint and leaves. Idempotent."""
         if self._worker is None:
             return
-        for observer in self._components.observers:
+        for observer in self._observers:
             observer.on_leave()
         with self._monitoring:
             self._buffers.before_leaving()
@@ -376,8 +476,7 @@ class Session:
             self.states.close()
 
     def _distrusts_weights(self) -> bool:
-        observers = self._components.observers
-        return any(each.distrusts_weights(is_finished=self.view.finished) for each in observers)
+        return any(x.distrusts_weights(is_finished=self.view.finished) for x in self._observers)
 
     async def wait_closed(self) -> None:
         """Waits until the background work of `join_in_loop` has ended."""
@@ -399,9 +498,9 @@ class Session:
             reason = self._process.stop_signal() or reason
         self._worker.stop(reason)
         if isinstance(self._worker, Worker) and not self._worker.join_thread(timeout_s):
-            _LOG.warning("%s: the background thread did not end in time", self._components.name)
+            _LOG.warning("%s: the background thread did not end in time", self._name)
         if was_training:
-            self._monitor.journal.on_leave(
+            self._journal.on_leave(
                 local_step=self.view.local_step,
                 finished=self.view.finished,
                 draining=draining,
@@ -419,24 +518,16 @@ class Session:
         """Asks the loop to end, because of SIGTERM. Any thread may call it."""
         self.exchange.connection.on_event(Event.DRAIN, "drain", "SIGTERM")
 
-    def discard_progress(self) -> None:
-        """Stops all pushes of the local progress. The next boundary restores the published copy."""
-        self.exchange.void_progress()
-
-    def withhold_step(self) -> None:
-        """Skips the captures of the next step to be counted. A later push includes its work."""
-        self.exchange.withhold_step()
-
     def record_error(self, error: BaseException | None) -> None:
         """Writes an error of the library to the journal, where the launcher reads it."""
-        self._monitor.journal.on_error(error)
+        self._journal.on_error(error)
 
     # -- state -------------------------------------------------------------------------------
 
     @property
     def grant(self) -> Grant:
         """The leader's response to the newest join. Raises ``CONFIG_CONFLICT`` before the first."""
-        return grant_of(self.exchange)
+        return self.exchange.grant
 
     @property
     def view(self) -> View:
@@ -451,14 +542,8 @@ class Session:
     @property
     def status(self) -> LearnerStatus:
         """The state of the connection, and the counters."""
-        search = self._components.search
-        address = "" if search is None else search.leadership.current
+        address = "" if self._search is None else self._search.leadership.current
         return status_of(self.exchange, address, self.states.source)
-
-    @property
-    def frozen(self) -> tuple[FrozenTensor, ...]:
-        """The frozen parameters, as they were at the join."""
-        return self._components.frozen
 
     def state_dict(self) -> dict[str, torch.Tensor]:
         """See ``Learner.state_dict``."""
@@ -481,3 +566,16 @@ class Session:
         _ = self.grant
         assert self._worker is not None, "joined"
         return self._worker
+
+
+def _create_leased_data(exchange: Exchange) -> LeasedData:
+    connection = exchange.connection
+    data = LeasedData(
+        is_over=lambda: connection.is_final or exchange.run_progress.is_complete,
+        failure=lambda: connection.failure,
+        on_wait=connection.on_data_wait,
+        warn=connection.warn,
+    )
+    data.on_hand_out = exchange.trace.handed_out
+    data.run_share = lambda: exchange.run_progress.share
+    return data

@@ -33,9 +33,9 @@ def join(job: Job, replica: Replica) -> Member:
     )
     # The inner step is in C, so there is no optimizer. These lines supply what a script's optimizer
     # and its ``tokens_per_step`` would tell the learner.
-    components = learner._root._components
+    session = learner._root
     tokens_per_step = job.row.batch(job.learner) * MODEL.sequence_length
-    components._identity = replace(components._identity, tokens_per_step=tokens_per_step)
+    session._identity = replace(session._identity, tokens_per_step=tokens_per_step)
     learner._probe.uses_muon = job.row.inner_optimizer == "muon"
     job.finish_start_up()
     learner.__enter__()

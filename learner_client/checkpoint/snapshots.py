@@ -5,7 +5,6 @@ the copy. Only then do the learner's clocks report the snapshot's cut, which the
 waiting for. Until then they report progress, which extends its wait.
 """
 
-import asyncio
 import contextlib
 import logging
 import threading
@@ -28,7 +27,6 @@ from learner_client.checkpoint.training_state import TrainingState, read_label, 
 from learner_client.core.origin import Origin
 from learner_client.core.progress import ProgressMeter
 from learner_client.core.snapshots import SnapshotMarks
-from learner_client.transport.runtime import Runtime
 
 _LOG: Final = logging.getLogger("learner_client")
 
@@ -113,27 +111,19 @@ class SnapshotExchange:
 
     The lock is held only for a few assignments at a time.
 
-    Args:
-        directory: where checkpoints are written. None excludes this learner from snapshots.
+    Attributes:
+        directory: where checkpoints are written; set before the join. None takes no part.
     """
 
-    def __init__(self, directory: SnapshotDirectory | None = None) -> None:
+    def __init__(self, learner_id: str) -> None:
+        self._learner_id = learner_id
         self._lock = threading.Lock()
         self._writing = threading.Lock()
         self._marks = SnapshotMarks()
-        self.directory = directory
+        self.directory: SnapshotDirectory | None = None
         self._captured: tuple[SnapshotName, TrainingState] | None = None
         self._missing: list[tuple[SnapshotName, str]] = []
         self._meter = ProgressMeter()
-
-    def keep_in(self, directory: SnapshotDirectory | None) -> None:
-        """Sets where this learner writes its checkpoints for snapshots, before it joins."""
-        self.directory = directory
-
-    @property
-    def records_parts(self) -> bool:
-        """Whether this learner takes part in snapshots."""
-        return self.directory is not None
 
     @property
     def due(self) -> SnapshotName | None:
@@ -201,16 +191,14 @@ class SnapshotExchange:
                 self._missing.append((name, "an update above the cut was applied first"))
             self._marks.applied(version)
 
-    def capture(
-        self, learner_id: str, name: SnapshotName, copy: Callable[[], TrainingState]
-    ) -> bool:
+    def capture(self, name: SnapshotName, copy: Callable[[], TrainingState]) -> bool:
         """Calls ``copy``, and replaces any unwritten checkpoint. Returns False if that fails."""
         self._meter.advance()
         try:
             with self._meter.tracking():
                 captured = name, copy()
         except Exception as error:  # A failed snapshot must not stop training.
-            _LOG.exception("%s: could not capture snapshot %s", learner_id, name)
+            _LOG.exception("%s: could not capture snapshot %s", self._learner_id, name)
             with self._lock:
                 self._marks.captured()
                 self._missing.append((name, f"its state could not be copied: {error}"))
@@ -227,7 +215,7 @@ class SnapshotExchange:
             self._missing = []
             return missing
 
-    def write(self, learner_id: str) -> None:
+    def write(self) -> None:
         """Writes the captured checkpoint, if any. A failure is logged and reported, not raised.
 
         The synchronizer omits a learner that reports a failure or never reports the cut as written.
@@ -237,10 +225,11 @@ class SnapshotExchange:
                 captured = self._captured
                 self._captured = None
             if captured is not None:
-                self._write(learner_id, *captured)
+                self._write(*captured)
 
-    def _write(self, learner_id: str, name: SnapshotName, state: TrainingState) -> None:
+    def _write(self, name: SnapshotName, state: TrainingState) -> None:
         assert self.directory is not None, "captured with a directory only"
+        learner_id = self._learner_id
         try:
             with self._meter.tracking():
                 self.directory.write(name, learner_id, state)
@@ -256,20 +245,3 @@ class SnapshotExchange:
         with self._lock:
             self._marks.written(name.term, name.global_step)
         _LOG.info("%s: wrote its checkpoint for snapshot %s", learner_id, name)
-
-
-async def write_checkpoints(
-    parts: SnapshotExchange, learner_id: str, captured: asyncio.Event, runtime: Runtime
-) -> None:
-    """Writes a learner's checkpoints as they are captured. Runs until cancelled.
-
-    Args:
-        parts: shared with the training thread.
-        learner_id: the learner's id.
-        captured: set when a checkpoint is ready to write.
-        runtime: moves the disk writes off the event loop.
-    """
-    while True:
-        await captured.wait()
-        captured.clear()
-        await runtime.offload(lambda: parts.write(learner_id))

@@ -2,13 +2,14 @@
 
 import os
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from decoupled_diloco.config.fields import choice, same_as, setting, settings_of
 from decoupled_diloco.config.loading import ENV_PREFIX, load_settings
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.security.settings import SecuritySettings
+from decoupled_diloco.settings import RunSettings
 from learner_client.config.settings import ClientSettings
 
 # Names that an island's ranks share with the ``diloco-learner train`` of their machine.
@@ -80,6 +81,30 @@ def choose_mode(arguments: Mapping[str, Any]) -> str:
         or any(environ.get(ENV_PREFIX + name.upper()) for name in _FLEET_SETTINGS)
     )
     return "fleet" if is_in_fleet else "local"
+
+
+def local_settings(
+    mode: str, settings: RunSettings | None, *, is_alone: bool = False
+) -> RunSettings | None:
+    """Returns the settings of a local run, or None in fleet mode.
+
+    A script that ``is_alone`` without having asked for that sets its own length, as in a fleet.
+
+    Raises:
+        UsageError: ``CONFIG_INVALID`` for another mode, ``CONFIG_CONFLICT`` for settings that
+            this mode cannot honour.
+    """
+    if mode not in ("fleet", "local"):
+        raise UsageError(Reason.CONFIG_INVALID, f"mode is {mode!r}; one of fleet, local")
+    if settings is None:
+        alone = RunSettings(num_learners=1, data_mode="shards", epochs=int(is_alone))
+        return alone if mode == "local" else None
+    if mode == "fleet":
+        raise UsageError(
+            Reason.CONFIG_CONFLICT,
+            'settings are for mode="local"; give those of a fleet to its synchronizer',
+        )
+    return replace(settings, data_mode="shards")  # It has no leader to lease from.
 
 
 def read_environment(environ: Mapping[str, str], **arguments: object) -> ScriptSettings:

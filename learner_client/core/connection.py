@@ -42,6 +42,8 @@ class Event(StrEnum):
 
 _S = State
 _E = Event
+_ACTIVE: Final = (_S.JOINING, _S.SEEDING, _S.SYNCING, _S.TRAINING)
+_ENDS: Final = {_E.STOP: _S.FINISHED, _E.FENCE: _S.FENCED, _E.REFUSE: _S.REFUSED, _E.LEAVE: _S.LEFT}
 
 TRANSITIONS: Final[dict[tuple[State, Event], State]] = {
     (_S.JOINING, _E.JOINED): _S.SYNCING,
@@ -50,23 +52,8 @@ TRANSITIONS: Final[dict[tuple[State, Event], State]] = {
     (_S.SEEDING, _E.LOST): _S.JOINING,
     (_S.SYNCING, _E.LOST): _S.JOINING,
     (_S.SYNCING, _E.SYNCED): _S.TRAINING,
-    **{
-        (state, event): target
-        for state in (_S.JOINING, _S.SEEDING, _S.SYNCING, _S.TRAINING, _S.DRAINING)
-        for event, target in (
-            (_E.STOP, _S.FINISHED),
-            (_E.FENCE, _S.FENCED),
-            (_E.REFUSE, _S.REFUSED),
-        )
-    },
-    **{
-        (state, _E.DRAIN): _S.DRAINING
-        for state in (_S.JOINING, _S.SEEDING, _S.SYNCING, _S.TRAINING)
-    },
-    **{
-        (state, _E.LEAVE): _S.LEFT
-        for state in (_S.JOINING, _S.SEEDING, _S.SYNCING, _S.TRAINING, _S.DRAINING)
-    },
+    **{(state, _E.DRAIN): _S.DRAINING for state in _ACTIVE},
+    **{(state, event): end for state in (*_ACTIVE, _S.DRAINING) for event, end in _ENDS.items()},
 }
 """A pair that is not listed leaves the state unchanged."""
 
@@ -89,85 +76,59 @@ class Change:
 
 
 class Connection:
-    """Tracks the connection. Each transition returns a ``Change``, or None if nothing changed."""
+    """Tracks the connection. Each transition returns a ``Change``, or None if nothing changed.
+
+    Attributes:
+        state, online, reason, detail: as in `Change`.
+        last_failure: the most recent error with its reason, even after a reconnection.
+    """
 
     def __init__(self) -> None:
-        self._state = State.JOINING
-        self._online = False
-        self._reason = "joining"
-        self._detail = "not connected yet"
-        self._last_failure = ""
-
-    @property
-    def state(self) -> State:
-        """The lifecycle state."""
-        return self._state
-
-    @property
-    def online(self) -> bool:
-        """Whether the synchronizer is reachable."""
-        return self._online
-
-    @property
-    def reason(self) -> str:
-        """A stable code for why the learner is waiting or offline, or empty."""
-        return self._reason
-
-    @property
-    def detail(self) -> str:
-        """A human-readable explanation of the reason."""
-        return self._detail
-
-    @property
-    def last_failure(self) -> str:
-        """The most recent error with its reason, even after a reconnection; empty for none."""
-        return self._last_failure
+        self.state = State.JOINING
+        self.online = False
+        self.reason = "joining"
+        self.detail = "not connected yet"
+        self.last_failure = ""
 
     def on_event(self, event: Event, reason: str = "", detail: str = "") -> Change | None:
         """Applies an event."""
-        target = TRANSITIONS.get((self._state, event))
-        if target is None or target is self._state:
+        target = TRANSITIONS.get((self.state, event))
+        if target is None:
             return None
-        self._state = target
-        self._reason = reason
-        self._detail = detail
+        self.state = target
+        self.reason = reason
+        self.detail = detail
         return self._change()
 
     def up(self) -> Change | None:
         """Records that the synchronizer responded."""
-        if self._online:
+        if self.online:
             return None
-        self._online = True
-        self._reason = self._detail = ""
+        self.online = True
+        self.reason = self.detail = ""
         return self._change()
-
-    def record_failure(self, reason: Reason, detail: str) -> None:
-        """Records the error of one call, without concluding that the connection is lost."""
-        self._last_failure = f"{reason}: {detail}"
 
     def down(self, reason: Reason, detail: str) -> Change | None:
         """Records that the synchronizer is unreachable or returned a transient error."""
-        self.record_failure(reason, detail)
-        if not self._online and self._reason == reason:
-            self._detail = detail
+        self.last_failure = f"{reason}: {detail}"
+        if not self.online and self.reason == reason:
+            self.detail = detail
             return None
-        self._online = False
-        self._reason = str(reason)
-        self._detail = detail
+        self.online = False
+        self.reason = str(reason)
+        self.detail = detail
         return self._change()
 
     def waits(self, reason: str, detail: str) -> Change | None:
         """Records what the learner is waiting for while it is connected."""
-        if (self._reason, self._detail) == (reason, detail):
+        if (self.reason, self.detail) == (reason, detail):
             return None
-        self._reason = reason
-        self._detail = detail
+        self.reason = reason
+        self.detail = detail
         return self._change()
 
     def _change(self) -> Change:
-        return Change(
-            state=self._state, online=self._online, reason=self._reason, detail=self._detail
-        )
+        return Change(state=self.state, online=self.online, reason=self.reason, detail=self.detail)
 
 
 def left_out(reason: str, seconds: float) -> tuple[str, str]:

@@ -36,7 +36,7 @@ from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.endings import OWN_SCHEDULE_ADVICE, SCRIPT_ENDED, RunProgress
 from decoupled_diloco.values.fingerprints import check_fingerprints
 from learner_client import Island, Learner, OptimizerState, wait_for_settings
-from learner_client.config.environment import choose_mode, read_environment
+from learner_client.config.environment import choose_mode, local_settings, read_environment
 from learner_client.core.connection import State
 from learner_client.core.schedule import ScheduleClock, length_of_run, position_of
 from learner_client.core.trainer_count import (
@@ -74,7 +74,6 @@ from learner_client.services.schedule_driver import (
     plateau_state,
 )
 from learner_client.services.trainer_record import STAGE_ADVICE
-from learner_client.sync.local import local_settings
 
 _LOG = logging.getLogger(__name__)
 

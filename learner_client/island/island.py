@@ -65,7 +65,8 @@ from learner_client.services import termination
 from learner_client.services.hooks import StepHooks, optimizer_options
 from learner_client.services.schedule import GlobalSchedule
 from learner_client.services.script import ScriptWarning
-from learner_client.session import CLOSE_S, Session, View
+from learner_client.session import CLOSE_S, Session
+from learner_client.state.view import View
 
 _LOG = logging.getLogger(__name__)
 
@@ -408,7 +409,7 @@ class Island(Participant):
             if message := self._replicas.judge([row.replicas for row in rows]):
                 self._script.warn(Reason.STATE_NOT_MERGED, message)
             if self._replicas.is_undecided:  # The next step may refuse the model.
-                self._root.withhold_step()
+                self._root.exchange.withhold_step()
         self._have_all_ranks_batches = all(row.has_batches for row in rows)
         for rank, row in enumerate(rows):
             starts = row.loader_starts or self._positions_by_rank[rank].starts
@@ -433,7 +434,7 @@ class Island(Participant):
 
         Versions and settings are included only if they have changed.
         """
-        if self._root.exchange.grant is None:
+        if self._root.exchange.last_grant is None:
             return None
         view = self._root.view
         status = self._root.status

@@ -54,7 +54,6 @@ class LearnerJournal(Journal):
 
     def on_join(self, exchange: Exchange) -> None:
         """Records that the learner has received the published parameters and starts training."""
-        assert exchange.grant is not None, "joined"
         self._calls_at_join = num_calls()
         self._total_global_steps = exchange.grant.settings.total_global_steps
         self.write(
@@ -87,7 +86,6 @@ class LearnerJournal(Journal):
         """
         if self._path is None:
             return
-        assert exchange.grant is not None, "joined"
         core = exchange.core
         before = self._versions
         self._versions = core.versions

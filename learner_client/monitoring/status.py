@@ -64,7 +64,7 @@ def status_of(exchange: Exchange, address: str, source: Choice | None = None) ->
     """
     connection = exchange.connection
     counts = exchange.counts
-    grant = exchange.grant
+    grant = exchange.last_grant
     return LearnerStatus(
         state=connection.state,
         online=connection.online,

@@ -122,7 +122,7 @@ def finish_rounds(session: Session) -> None:
     exchange = session.exchange
     if run.has_end or run.quorum > 1 or not exchange.connection.online:
         return
-    session.discard_progress()
+    session.exchange.void_progress()
     global_step = exchange.pushed_global_step
     is_behind = session.view.global_step < global_step
     if is_behind and not session.wait_synced(run.push_timeout_s, global_step):

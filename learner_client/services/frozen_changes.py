@@ -39,7 +39,7 @@ class FrozenChanges:
     def on_join(self) -> None:
         """Notes the frozen parameters outside the layout, which should be equal on all learners."""
         session = self._script.session
-        if session is None or self._script.options.is_local or session.exchange.layout is None:
+        if session is None or self._script.options.is_local:
             return
         self._model = session.module
         merged = {spec.name for spec in session.exchange.layout.tensors}

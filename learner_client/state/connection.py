@@ -29,41 +29,15 @@ _MAX_PENDING: Final = 16
 _MAX_CHARACTERS: Final = 1000
 
 
-class PendingWarnings:
-    """A queue that keeps the newest warnings through an outage. Any thread may add to it."""
-
-    def __init__(self) -> None:
-        self._pending: deque[tuple[Reason, str]] = deque(maxlen=_MAX_PENDING)
-        self.are_kept = False
-
-    def add(self, reason: Reason, message: str) -> None:
-        """Queues a warning."""
-        self._pending.append((reason, message[:_MAX_CHARACTERS]))
-
-    def keep_for_leave(self) -> None:
-        """Holds the warnings back from now on, so that the ``Leave`` request carries them.
-
-        The report stream is about to close, and could lose them.
-        """
-        self.are_kept = True
-
-    def take(self) -> Iterator[tuple[Reason, str]]:
-        """Removes and yields the warnings, oldest first. Only the background thread calls it."""
-        while self._pending:
-            yield self._pending.popleft()
-
-
-class SharedConnection:
+class SharedConnection(Connection):
     """Guards the pure `Connection` with a lock, and logs its changes. Thread-safe.
 
     Args:
-        learner_id: for log lines.
         offline: measures the time without a synchronizer.
         on_change: called with every change of state, outside the lock.
 
     Attributes:
         failure: the error that ends this process's training, if any.
-        warnings: the warnings that the synchronizer has yet to receive.
         synced: done once the learner holds every fragment, and training may start.
         join_progress: advances while the initial parameters or a peer's state are transferred.
         errands: runs the join's work on the script's objects, on the training thread.
@@ -73,8 +47,10 @@ class SharedConnection:
     def __init__(
         self, learner_id: str, offline: OfflineTime, on_change: Callable[[Change], None] | None
     ) -> None:
+        super().__init__()
         self.failure: DilocoError | None = None
-        self.warnings = PendingWarnings()
+        self.keeps_warnings = False
+        self._warnings: deque[tuple[Reason, str]] = deque(maxlen=_MAX_PENDING)
         self.synced: Future[None] = Future()
         self.join_progress = ProgressMeter()
         self.errands = Errands()
@@ -84,40 +60,14 @@ class SharedConnection:
         self._learner_id = learner_id
         self._offline = offline
         self._on_change = on_change
-        self._connection = Connection()
         self._start_up = StartUp()
         self._offline_log_level = logging.WARNING
         self._may_train: Callable[[], bool] = lambda: True
 
     @property
-    def state(self) -> State:
-        """The learner's state."""
-        return self._connection.state
-
-    @property
-    def online(self) -> bool:
-        """Whether the synchronizer is reachable."""
-        return self._connection.online
-
-    @property
-    def reason(self) -> str:
-        """The reason code of the last change, or empty."""
-        return self._connection.reason
-
-    @property
-    def detail(self) -> str:
-        """The message that belongs to `reason`."""
-        return self._connection.detail
-
-    @property
-    def last_failure(self) -> str:
-        """The last error of a call that was retried."""
-        return self._connection.last_failure
-
-    @property
     def is_final(self) -> bool:
         """Whether the learner has ended its training, or has been told to."""
-        return self._connection.state in _FINAL_STATES
+        return self.state in _FINAL_STATES
 
     @property
     def is_waiting_for_data(self) -> bool:
@@ -127,37 +77,46 @@ class SharedConnection:
     def on_event(self, event: Event, reason: str = "", detail: str = "") -> None:
         """Applies an event to the connection's state."""
         with self._lock:
-            change = self._connection.on_event(event, reason, detail)
+            change = super().on_event(event, reason, detail)
         self._notify(change)
 
     def warn(self, reason: Reason, message: str) -> None:
         """Logs a warning, and queues it for the run's status. An empty message withdraws it."""
         if message:
             _LOG.warning("%s: %s: %s", self._learner_id, reason, message)
-        self.warnings.add(reason, message)
+        self._warnings.append((reason, message[:_MAX_CHARACTERS]))  # An outage keeps the newest.
+
+    def keep_warnings_for_leave(self) -> None:
+        """Leaves the warnings to the ``Leave`` request. A closing report stream could lose them."""
+        self.keeps_warnings = True
+
+    def take_warnings(self) -> Iterator[tuple[Reason, str]]:
+        """Removes and yields the warnings, oldest first. Only the background thread calls it."""
+        while self._warnings:
+            yield self._warnings.popleft()
 
     def on_joined(self, *, is_seeding: bool) -> None:
         """Records a successful join. The learner that seeds a new run uploads its weights next."""
         with self._lock:
-            change = self._connection.on_event(Event.SEED_GRANTED if is_seeding else Event.JOINED)
-            came_online = self._connection.up()
+            change = super().on_event(Event.SEED_GRANTED if is_seeding else Event.JOINED)
+            came_online = self.up()
         self._start_up.end()
         self._notify(came_online or change)
 
     def on_connected(self) -> None:
         """Records that the synchronizer responded on a stream."""
-        if self._connection.online:
+        if self.online:
             return
         with self._lock:
-            change = self._connection.up()
+            change = self.up()
         self._start_up.end()
         self._notify(change)
 
     def on_disconnected(self, error: DilocoError) -> None:
         """Records a lost connection or a transient error."""
         with self._lock:
-            self._connection.on_event(Event.LOST)
-            change = self._connection.down(error.reason, error.message)
+            super().on_event(Event.LOST)
+            change = self.down(error.reason, error.message)
         # While a fleet starts, a missing synchronizer is expected, and is logged at a low level.
         level = self._start_up.level(error.reason)
         if change is None and level > self._offline_log_level:
@@ -170,13 +129,12 @@ class SharedConnection:
 
     def record_failure(self, error: DilocoError) -> None:
         """Records the error of a call that will be retried, in case the join times out first."""
-        with self._lock:
-            self._connection.record_failure(error.reason, error.message)
+        self.last_failure = f"{error.reason}: {error.message}"
 
     def record_wait(self, reason: str, detail: str) -> None:
         """Records what the learner is waiting for, and logs it once."""
         with self._lock:
-            change = self._connection.waits(reason, detail)
+            change = self.waits(reason, detail)
         self._notify(change)
 
     def fail(self, error: DilocoError) -> None:
@@ -184,7 +142,7 @@ class SharedConnection:
         event = Event.FENCE if error.reason is Reason.FENCED else Event.REFUSE
         with self._lock:
             self.failure = error
-            change = self._connection.on_event(event, str(error.reason), error.message)
+            change = super().on_event(event, str(error.reason), error.message)
         self._notify(change)
         if not self.synced.done():
             self.synced.set_exception(error)
@@ -199,7 +157,7 @@ class SharedConnection:
             self.synced.set_exception(
                 DilocoError(
                     Reason.UNAVAILABLE,
-                    f"the connection ended before the parameters came: {self._connection.detail}",
+                    f"the connection ended before the parameters came: {self.detail}",
                 )
             )
 
@@ -215,7 +173,7 @@ class SharedConnection:
         if not self._may_train():
             return
         with self._lock:
-            change = self._connection.on_event(Event.SYNCED)
+            change = super().on_event(Event.SYNCED)
         self._notify(change)
         if not self.synced.done():
             self.synced.set_result(None)
@@ -223,7 +181,7 @@ class SharedConnection:
     def on_data_wait(self, detail: str) -> None:
         """Records why training waits for a data lease. An empty ``detail`` ends the wait."""
         self._data_wait = detail
-        if self._connection.online:
+        if self.online:
             self.record_wait("data" if detail else "", detail)
         else:
             self._log_data_wait(logging.WARNING)

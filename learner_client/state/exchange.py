@@ -24,7 +24,7 @@ import threading
 from collections import Counter
 from collections.abc import Callable, Container, Mapping
 
-from decoupled_diloco.errors import Reason
+from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.layout import Layout
 from decoupled_diloco.layout.in_flight import most_retained
 from decoupled_diloco.values.endings import RunProgress
@@ -53,11 +53,8 @@ class Exchange:
     """Passes updates, fragment copies and reports between the two threads. Thread-safe.
 
     Args:
-        learner_id: for log lines.
         on_change: called with every change of state, outside the lock.
         is_divided: whether an island's ranks hold the copies, so that no buffer is needed here.
-        idle_seconds: returns for how long the training thread has shown no activity, if known.
-        is_paused: returns whether that thread has a reason not to step.
     """
 
     def __init__(
@@ -66,8 +63,6 @@ class Exchange:
         *,
         on_change: Callable[[Change], None] | None = None,
         is_divided: bool = False,
-        idle_seconds: Callable[[], float | None] = lambda: None,
-        is_paused: Callable[[], bool] = lambda: False,
     ) -> None:
         self._lock = threading.Lock()
         self._update_offered = threading.Condition(self._lock)
@@ -79,8 +74,8 @@ class Exchange:
         self._final_global_step = 0  # 0 until the leader has announced the run's end.
         self._run_tokens = 0
         self._run_samples = (0, 0, 0)
-        self.grant: Grant | None = None
-        self.layout: Layout | None = None
+        self.last_grant: Grant | None = None
+        self._layout: Layout | None = None
         self.run_progress = RunProgress()
         """The run's progress as of the newest applied update."""
         self.may_wait = False
@@ -106,10 +101,29 @@ class Exchange:
         self._is_void = False
         """Whether the next boundary must discard the training that no round has merged."""
         self._withheld_step = -1
-        self.idle_seconds = idle_seconds
-        self.is_paused = is_paused
 
     # -- both threads ----------------------------------------------------------------------
+
+    @property
+    def grant(self) -> Grant:
+        """The response to the newest join. Raises ``CONFIG_CONFLICT`` before the first."""
+        if self.last_grant is None:
+            raise UsageError(
+                Reason.CONFIG_CONFLICT,
+                "the learner has not joined; enter it first, and call this inside 'with learner:'",
+            )
+        return self.last_grant
+
+    @property
+    def has_layout(self) -> bool:
+        """Whether the first join has got as far as `begin`."""
+        return self._layout is not None
+
+    @property
+    def layout(self) -> Layout:
+        """The run's layout, available after the first join."""
+        assert self._layout is not None, "not joined yet"
+        return self._layout
 
     @property
     def core(self) -> LearnerCore:
@@ -143,7 +157,7 @@ class Exchange:
         """Installs the layout and the bookkeeping after the first join."""
         with self._lock:
             self._core = core
-            self.layout = layout
+            self._layout = layout
             self._bases = dict(bases)
             self._newest_versions = core.versions
             self._store = CaptureStore(core, layout, is_divided=self.is_divided)
@@ -152,14 +166,14 @@ class Exchange:
         """Records a successful join."""
         with self._lock:
             # A restored learner may need no update, and then learns the run's tokens only here.
-            if self.grant is None:
+            if self.last_grant is None:
                 self._run_tokens = grant.num_tokens
-            elif self.grant.origin.is_discarded_by(grant.origin):
+            elif self.last_grant.origin.is_discarded_by(grant.origin):
                 self._distrust_all()
                 self._captures.on_model_overwritten()
             self._drop_lost_pushes(grant.term, grant.global_step - grant.num_rounds_of_term)
             self._final_global_step = grant.global_step if grant.is_final else 0
-            self.grant = grant
+            self.last_grant = grant
             self.core.joined(
                 term=grant.term, local_step=grant.local_step, global_step=grant.global_step
             )
@@ -481,7 +495,7 @@ class Exchange:
 
     @property
     def _keeps_steps(self) -> bool:
-        return self.grant is not None and self.grant.settings.keeps_delayed_steps
+        return self.last_grant is not None and self.last_grant.settings.keeps_delayed_steps
 
     @property
     def _undecided(self) -> Container[int]:
@@ -501,10 +515,10 @@ class Exchange:
 
     def _most_retained(self) -> int:
         """Returns how many pushed captures may wait for their updates."""
-        if self.grant is None or not self._keeps_steps:
+        if self.last_grant is None or not self._keeps_steps:
             return 0
         # It grows with the rounds in flight, and with those that one step of this learner serves.
-        return most_retained(self.grant.settings.overlap, self.core.due.span)
+        return most_retained(self.last_grant.settings.overlap, self.core.due.span)
 
     def _follow_pace(self) -> None:
         if self._paced_step != self._scheduled_step:
@@ -512,10 +526,12 @@ class Exchange:
             self._renew_progress()
 
     def _renew_progress(self) -> None:
-        if self.grant is None:
+        if self.last_grant is None:
             return
-        settings = self.grant.settings
-        branch_step, branch_tokens = self.grant.branch_point  # Where it forked from another run.
+        settings = self.last_grant.settings
+        branch_step, branch_tokens = (
+            self.last_grant.branch_point
+        )  # Where it forked from another run.
         # Only the last round's update may complete the run.
         reached = min(self._paced_step, settings.total_global_steps - 1)
         self.run_progress = RunProgress(

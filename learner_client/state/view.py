@@ -2,13 +2,11 @@
 
 from typing import NamedTuple
 
-from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.endings import RunProgress
 from decoupled_diloco.values.versions import Incarnation
 from learner_client.core.connection import State
 from learner_client.state.exchange import Exchange
-from learner_client.state.grants import Grant
 
 
 class View(NamedTuple):
@@ -24,19 +22,9 @@ class View(NamedTuple):
     settings: RunSettings
 
 
-def grant_of(exchange: Exchange) -> Grant:
-    """Returns the response to the newest join. Raises ``CONFIG_CONFLICT`` before the first."""
-    if exchange.grant is None:
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
-            "the learner has not joined; enter it first, and call this inside 'with learner:'",
-        )
-    return exchange.grant
-
-
 def view_of(exchange: Exchange) -> View:
-    """Returns the present state. Raises as `grant_of`."""
-    grant = grant_of(exchange)
+    """Returns the present state. Raises ``CONFIG_CONFLICT`` before the join."""
+    grant = exchange.grant
     progress = exchange.run_progress
     return View(
         finished=is_finished(exchange),

@@ -21,12 +21,12 @@ from typing import Final, Protocol
 from torch import Tensor
 
 from decoupled_diloco.errors import DilocoError, Reason
-from decoupled_diloco.layout import Fragment, Layout
+from decoupled_diloco.layout import Fragment
 from learner_client.checkpoint.saved_state import ResumePoint, SnapshotCut
 from learner_client.checkpoint.snapshots import SnapshotExchange
 from learner_client.checkpoint.training_state import TrainingState
 from learner_client.data.leased_data import LeasedData
-from learner_client.data.leases.values import LeaseProgress, SavedLeases
+from learner_client.data.leases.values import LeaseProgress
 from learner_client.model.buffer_pool import BufferGuard
 from learner_client.model.captures import Capture
 from learner_client.model.handles import Published
@@ -65,7 +65,6 @@ class DivergenceGuard:
         # Pushes that were copied before the last restore may still be refused after it.
         if exchange.non_finite_step <= self._restored_at_step:
             return False
-        assert exchange.layout is not None, "joined"
         accepted = exchange.counts.pushes["ACCEPTED"]
         if accepted - self._accepted_at_restore >= exchange.layout.num_fragments:
             self._num_restores = 0
@@ -100,26 +99,16 @@ class ModelAccess(Protocol):
 
 
 class Boundary:
-    """Does the work between two inner steps. ``cross`` never waits for the network or a disk.
-
-    Args:
-        learner_id: for log lines.
-        model: reads and writes the fragments.
-        exchange: shared with the background thread.
-        data: the leases, which a snapshot saves.
-        snapshots: says when a snapshot is due.
-    """
+    """Does the work between two inner steps. ``cross`` never waits for the network or a disk."""
 
     def __init__(
         self,
-        learner_id: str,
         model: ModelAccess,
         exchange: Exchange,
         *,
         data: LeasedData,
         snapshots: SnapshotExchange,
     ) -> None:
-        self._learner_id = learner_id
         self._model = model
         self._exchange = exchange
         self._data = data
@@ -192,13 +181,13 @@ class Boundary:
         self._buffers.check()
         self._exchange.on_model_overwritten()
         for fragment, base in self._exchange.bases.items():
-            self._model.write(self._layout().fragments[fragment], base, None)
+            self._model.write(self._exchange.layout.fragments[fragment], base, None)
 
     def write(self, updates: list[Update]) -> None:
         """Writes updates into the model, in order. See `Retention` for the steps that they keep."""
         self._buffers.check()
         for update in updates:
-            fragment = self._layout().fragments[update.fragment]
+            fragment = self._exchange.layout.fragments[update.fragment]
             since, reference = self._exchange.begin_update(update) or (None, None)
             if reference is None or isinstance(reference, Capture):
                 self._model.write(fragment, update.vector, reference)
@@ -213,7 +202,7 @@ class Boundary:
 
     def _copy(self, captures: list[Capture]) -> None:
         for capture in captures:
-            self._model.capture(self._layout().fragments[capture.stamp.fragment], capture)
+            self._model.capture(self._exchange.layout.fragments[capture.stamp.fragment], capture)
             # This drops the fragment's earlier copy, whose pinned memory the next one reuses.
             self._exchange.offer_copy(capture)
 
@@ -229,23 +218,17 @@ class Boundary:
         grant = self._exchange.grant
         cut = self._cut
         here = {p: x for p, x in self._exchange.bases.items() if isinstance(x, Tensor)}
-        assert grant is not None, "joined"
+        has_leases = cut is not None and grant.settings.data_mode == "leases"
         return ResumePoint(
-            fingerprint=self._layout().fingerprint,
+            fingerprint=self._exchange.layout.fingerprint,
             local_step=core.local_step,
             counters=core.counters if cut is None else core.counters.without_acceptances(),
             published={p: (version, here.get(p)) for p, version in core.versions.items()},
             cut=cut,
-            leases=self._saved_leases() if cut is not None else None,
+            leases=self._data.saved(grant.incarnation) if has_leases else None,
             trace=self._exchange.trace.saved(),
             origin=grant.origin,
         )
-
-    def _saved_leases(self) -> SavedLeases | None:
-        grant = self._exchange.grant
-        if grant is None or grant.settings.data_mode != "leases":
-            return None
-        return self._data.saved(grant.incarnation)
 
     def catch_up(self, until: Callable[[bool], bool], timeout_s: float) -> bool:
         """Writes updates as they arrive, and returns whether ``until`` became true in time.
@@ -277,26 +260,19 @@ class Boundary:
             self.write_published()
             self._exchange.on_progress_discarded()
         if saved.cut is not None:
-            self._finish(saved.cut)
-
-    def _finish(self, cut: SnapshotCut) -> None:
-        """Completes the boundary that a snapshot interrupted, with its copies and its report."""
-        self.copy_due()
-        self._exchange.report(
-            num_tokens=cut.num_tokens,
-            loss=None,
-            step_s=0.0,
-            overhead_s=0.0,
-            progress=self._data.progress,
-        )
+            # A snapshot has interrupted this boundary before its copies and its report.
+            self.copy_due()
+            self._exchange.report(
+                num_tokens=saved.cut.num_tokens,
+                loss=None,
+                step_s=0.0,
+                overhead_s=0.0,
+                progress=self._data.progress,
+            )
 
     def _record(self, cut: SnapshotCut, capture: Callable[[], TrainingState]) -> bool:
         self._cut = cut
         try:
-            return self._snapshots.capture(self._learner_id, cut.name, capture)
+            return self._snapshots.capture(cut.name, capture)
         finally:
             self._cut = None
-
-    def _layout(self) -> Layout:
-        assert self._exchange.layout is not None, "joined"
-        return self._exchange.layout

@@ -10,6 +10,7 @@ data leases, so that it loses no work. If an answer is lost, the repeated reques
 """
 
 from dataclasses import replace
+from typing import Any
 
 from decoupled_diloco.compat.wire import with_flags
 from decoupled_diloco.errors import DilocoError, Reason
@@ -68,17 +69,7 @@ class Admission:
         The request is marked with ``relays_claim``, and never counts as a join, because the
         synchronizer may lead a later term by the time it arrives.
         """
-        link = self._link
-        supported = ours()
-        request = synchronizer_pb2.JoinRequest(
-            protocol_version=supported.oldest,
-            newest_protocol_version=supported.newest_on_wire,
-            run_id=self._run_id,
-            learner_id=link.identity.learner_id,
-            request_id=self._request_id,
-            claim=self._search.claim,
-            relays_claim=True,
-        )
+        request = self._request_with(relays_claim=True)
         try:
             response = await calls.join(request)
         except DilocoError as error:
@@ -97,7 +88,6 @@ class Admission:
                 invalid response.
         """
         link = self._link
-        layout = link.exchange.layout
         if self._saved is not None:
             # ``held`` lacks the fragments whose checkpoint has a version but no values.
             held = self._saved.versions | held
@@ -109,13 +99,21 @@ class Admission:
             response = await link.transport.join(self._build_request(held))
         grant = _read_grant(response)
         self._search.joined(response)
-        if layout is None:  # The first join. The run says which frozen tensors it distributes.
+        if link.exchange.has_layout:
+            layout = link.exchange.layout
+        else:  # The first join. The run says which frozen tensors it distributes.
             shared_names = set(map(link.exchange.prefixes.removed, response.shared_frozen))
             shared = [x.spec for x in link.identity.frozen if x.spec and x.name in shared_names]
             tensors = [*link.carrier.tensors, *shared]
             layout = layout_matching(grant.settings, tensors, response.layout_fingerprint)
-        self._check_fingerprint(layout, response.layout_fingerprint, grant.settings)
-        if link.exchange.layout is None:
+        if layout.fingerprint != response.layout_fingerprint:
+            raise DilocoError(
+                Reason.LAYOUT_MISMATCH,
+                f"the layout of this model has fingerprint {layout.fingerprint[:12]}, that of run "
+                f"{grant.settings.run_id} {response.layout_fingerprint[:12]}; every learner needs "
+                "the same model and the same version of this software",
+            )
+        if not link.exchange.has_layout:
             begin_exchange(link.exchange, layout, grant.settings, self._saved)
         link.exchange.trace.is_wanted = response.wants_trace
         link.snapshots.joined(grant.term, grant.snapshot)
@@ -130,7 +128,7 @@ class Admission:
         that failed for its layout may now succeed.
         """
         link = self._link
-        if link.exchange.layout is not None:
+        if link.exchange.has_layout:
             return False
         run = await _fetch_if_served(link.transport)
         stored = [] if run is None else [spec.name for spec in run.tensors]
@@ -139,18 +137,24 @@ class Admission:
         )
         return link.exchange.prefixes != NO_PREFIXES
 
-    @property
-    def _run_id(self) -> str:
-        """The configured or previously joined run. Empty accepts any run."""
-        link = self._link
-        last_grant = link.exchange.grant
-        return link.identity.run_id or ("" if last_grant is None else last_grant.settings.run_id)
+    def _request_with(self, **fields: Any) -> synchronizer_pb2.JoinRequest:  # noqa: ANN401
+        """Addresses a request to the configured or previously joined run, or else to any."""
+        identity = self._link.identity
+        last_grant = self._link.exchange.last_grant
+        return synchronizer_pb2.JoinRequest(
+            protocol_version=ours().oldest,
+            newest_protocol_version=ours().newest_on_wire,
+            run_id=identity.run_id or ("" if last_grant is None else last_grant.settings.run_id),
+            learner_id=identity.learner_id,
+            request_id=self._request_id,
+            claim=self._search.claim,
+            **fields,
+        )
 
     def _build_request(self, held: dict[int, Version]) -> synchronizer_pb2.JoinRequest:
         link = self._link
-        supported = ours()
-        last_grant = link.exchange.grant
-        layout = link.exchange.layout
+        last_grant = link.exchange.last_grant
+        layout = link.exchange.layout if link.exchange.has_layout else None
         # Once the layout is known, the frozen tensors in it count like any other.
         tensors = link.carrier.tensors if layout is None else layout.tensors
         merged_names = {spec.name for spec in tensors}
@@ -171,12 +175,7 @@ class Admission:
         fingerprints = dict(link.identity.fingerprints)
         # This has its own field, because the leader refuses any difference in fingerprints.
         added_tokens = fingerprints.pop(DETECTED_ADDED_TOKENS, "")
-        request = synchronizer_pb2.JoinRequest(
-            protocol_version=supported.oldest,
-            newest_protocol_version=supported.newest_on_wire,
-            run_id=self._run_id,
-            learner_id=link.identity.learner_id,
-            request_id=self._request_id,
+        request = self._request_with(
             layout_fingerprint="" if layout is None else layout.fingerprint,
             tensors=tensors_to([prefixes.spec(spec) for spec in tensors]),
             frozen=frozen_to(frozen),
@@ -184,7 +183,6 @@ class Admission:
             held=held_to(held),
             clock=link.clock(),
             previous_incarnation=None if previous is None else incarnation_to(previous),
-            claim=self._search.claim,
             site=link.identity.site,
             release=version(),
             labels=link.identity.labels,
@@ -194,7 +192,7 @@ class Admission:
             added_tokens=added_tokens,
             snapshot=snapshot,
             shard=None if last_grant is None else last_grant.shard,
-            records_parts=link.snapshots.records_parts,
+            records_parts=link.snapshots.directory is not None,
             rests_at_budget=link.exchange.may_wait,
             run_uid="" if last_grant is None else last_grant.origin.run_uid,
         )
@@ -206,7 +204,7 @@ class Admission:
 
         The snapshot is empty unless this first join claims data leases that were restored from one.
         """
-        if (last_grant := self._link.exchange.grant) is not None:
+        if (last_grant := self._link.exchange.last_grant) is not None:
             return last_grant.incarnation, ""
         saved = self._saved
         if saved is None or not has_leases:
@@ -214,17 +212,6 @@ class Admission:
         assert saved.cut is not None, "only a snapshot's checkpoint has leases"
         assert saved.leases is not None, "before the first join, all leases are restored ones"
         return saved.leases.incarnation, str(saved.cut.name)
-
-    def _check_fingerprint(
-        self, layout: Layout, run_fingerprint: str, settings: RunSettings
-    ) -> None:
-        if layout.fingerprint != run_fingerprint:
-            raise DilocoError(
-                Reason.LAYOUT_MISMATCH,
-                f"the layout of this model has fingerprint {layout.fingerprint[:12]}, that of run "
-                f"{settings.run_id} {run_fingerprint[:12]}; every learner needs the same model and "
-                "the same version of this software",
-            )
 
 
 async def fetch_facts(transport: Transport) -> RunFacts:

@@ -251,7 +251,6 @@ class BufferSync:
         they differ, its offers say so, and the buffer is no constant from then on.
         """
         grant = self._exchange.grant
-        assert grant is not None, "joined"
         begins_branch = grant.is_branch and fetched.global_step <= grant.branch_point[0]
         if not (grant.local_step or begins_branch):
             return {}
@@ -377,7 +376,6 @@ class BufferSync:
         return self._full_sync_of(self._exchange.core.global_step)
 
     def _full_sync_of(self, global_step: int) -> int:
-        assert self._exchange.layout is not None, "joined"
         return global_step // self._exchange.layout.num_fragments
 
     def _wake_background(self) -> None:
@@ -471,7 +469,6 @@ class BufferSync:
             encoded = await link.runtime.offload(lambda: self._encode(tensors, offer.global_step))
             header = encoded.header()
             payload = encoded.payload
-        assert self._exchange.grant is not None, "joined"
         message = buffers_pb2.BufferOffer(
             learner_id=self._learner_id,
             incarnation=incarnation_to(self._exchange.grant.incarnation),
@@ -504,7 +501,6 @@ class BufferSync:
         return replace(encoded, constants=frozenset(map(_checksum, constants)))
 
     async def _receive(self, link: LearnerLink, merge_wait_s: float) -> Fetched:
-        assert self._exchange.grant is not None, "joined"
         run_id = self._exchange.grant.settings.run_id
         found = await download_buffers(link.transport, run_id, self._learner_id, merge_wait_s)
         if found is None:

@@ -40,7 +40,7 @@ async def follow(link: LearnerLink, search: LeaderSearch) -> None:
         await link.runtime.sleep(_FOLLOW_S)
         if exchange.connection.synced.done():
             return
-        if exchange.layout is None:  # Not admitted yet.
+        if not exchange.has_layout:  # Not admitted yet.
             continue
         is_download_idle = link.routes.num_chunks == num_chunks_before
         if seed is not None or is_download_idle:

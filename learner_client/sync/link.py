@@ -1,6 +1,8 @@
 """A learner's identity and the state that its streams share."""
 
+from collections.abc import Callable
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from decoupled_diloco.rpc.frozen import FrozenTensor
 from decoupled_diloco.v1 import synchronizer_pb2, types_pb2
@@ -42,6 +44,22 @@ class Identity:
     export_names: str = ""
 
 
+class ProcessState(NamedTuple):
+    """Callbacks that describe this process's activity and signals. Any thread may call them.
+
+    Attributes:
+        idle_seconds: the time since the training thread last progressed; None if it is unknown.
+        is_paused: whether that thread has a reason not to step.
+        is_terminated: whether the process ends because of SIGTERM.
+        stop_signal: the name of a signal that came during training, or an empty string.
+    """
+
+    idle_seconds: Callable[[], float | None]
+    is_paused: Callable[[], bool]
+    is_terminated: Callable[[], bool]
+    stop_signal: Callable[[], str]
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LearnerLink:
     """One learner's connection and state, shared by all of its streams."""
@@ -57,7 +75,7 @@ class LearnerLink:
 
     def clock(self) -> types_pb2.Clock:
         """Returns the local step and the fragments' global steps, which most messages carry."""
-        if self.exchange.grant is None:  # The run has not admitted the learner yet.
+        if self.exchange.last_grant is None:  # The run has not admitted the learner yet.
             return types_pb2.Clock(sender=self.identity.learner_id)
         core = self.exchange.core
         return types_pb2.Clock(

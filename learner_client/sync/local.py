@@ -5,10 +5,8 @@ run's model, so it never reads, hashes or writes a weight, and the loop keeps it
 """
 
 from collections.abc import Sequence
-from dataclasses import replace
 from typing import Final
 
-from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.rpc.frozen import FrozenTensor
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.versions import DIGEST_BYTES, Incarnation, Version
@@ -24,30 +22,6 @@ from learner_client.sync.carrier import AnyCarrier
 
 _NO_DIGEST: Final = bytes(DIGEST_BYTES)
 """No published copy has it, so a fleet replaces the weights of a state that was saved alone."""
-
-
-def local_settings(
-    mode: str, settings: RunSettings | None, *, is_alone: bool = False
-) -> RunSettings | None:
-    """Returns the settings of a local run, or None in fleet mode.
-
-    A script that ``is_alone`` without having asked for that sets its own length, as in a fleet.
-
-    Raises:
-        UsageError: ``CONFIG_INVALID`` for another mode, ``CONFIG_CONFLICT`` for settings that
-            this mode cannot honour.
-    """
-    if mode not in ("fleet", "local"):
-        raise UsageError(Reason.CONFIG_INVALID, f"mode is {mode!r}; one of fleet, local")
-    if settings is None:
-        alone = RunSettings(num_learners=1, data_mode="shards", epochs=int(is_alone))
-        return alone if mode == "local" else None
-    if mode == "fleet":
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
-            'settings are for mode="local"; give those of a fleet to its synchronizer',
-        )
-    return replace(settings, data_mode="shards")  # It has no leader to lease from.
 
 
 class LocalExchange(Exchange):

@@ -131,7 +131,6 @@ class Recoverer:
         """
         clock = self._link.runtime.clock
         exchange = self._link.exchange
-        assert exchange.layout is not None, "joined"
         schedule = exchange.core.due  # Its global step follows the leader's.
         num_fragments = exchange.layout.num_fragments
         began = clock()
@@ -225,7 +224,6 @@ class Recoverer:
             await asyncio.gather(earlier_write, return_exceptions=True)
         link = self._link
         layout = self._link.exchange.layout
-        assert layout is not None, "joined"
         for fragment in layout.fragments:
             if (vector := self._watcher.vector(fragment.index)) is not None:
                 await self._run_errand(partial(link.carrier.write, fragment, vector))
@@ -268,7 +266,6 @@ class Recoverer:
         link = self._link
         layout = self._link.exchange.layout
         settings = grant.settings
-        assert layout is not None, "joined"
         header = synchronizer_pb2.RecoverHeader()
         incoming: Incoming | None = None
         measure = self._start_stopwatch()

@@ -26,9 +26,8 @@ import logging
 import math
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
-from pathlib import Path
 from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
@@ -53,6 +52,7 @@ from learner_client.config.settings import RECOVER_MODES
 from learner_client.core.origin import Origin
 from learner_client.core.sources import EXACT, Choice, Offer, StateSource, best_source
 from learner_client.model.handles import Published
+from learner_client.options import LearnerOptions
 from learner_client.state.exchange import Exchange
 from learner_client.state.grants import Grant
 from learner_client.sync.donor import Donor
@@ -66,51 +66,13 @@ _OUTAGE_S: Final = 60.0
 """How long a start waits for unreachable storage, whose checkpoint it would later overwrite."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class StateOptions:
-    """The arguments of ``Learner`` that concern its state, with their defaults resolved."""
-
-    recover: str
-    checkpoints: Location | None
-    checkpoint_every_s: float
-    resume_from: Location | None
-    snapshots: SnapshotDirectory | str | Path | Url | None
-    training_state: Callable[[], TrainingState] | None
-    join_timeout_s: float | None
-    stop_timeout_s: float = 0.0
-
-    def check(self, registry: Registry | None) -> None:
-        """Raises ``UsageError`` for an invalid option, or one that needs a missing state."""
-        if self.recover not in RECOVER_MODES:
-            modes = ", ".join(RECOVER_MODES)
-            raise UsageError(Reason.CONFIG_INVALID, f"recover is {self.recover!r}; one of {modes}")
-        wants_inner_state = self.recover != "params"
-        if wants_inner_state and registry is None:
-            raise UsageError(
-                Reason.CONFIG_CONFLICT,
-                f"recover={self.recover!r} needs an inner state; give "
-                "inner_state=OptimizerState(model, optimizer)",
-            )
-        can_capture = self.training_state or (registry and registry.can_save)
-        if (self.snapshots and not can_capture) or (self.training_state and not self.snapshots):
-            raise UsageError(
-                Reason.CONFIG_CONFLICT,
-                "give snapshots together with the optimizer, inner_state or training_state",
-            )
-        for location in (self.checkpoints, self.resume_from):
-            if isinstance(location, Url):
-                objects.require_backend(location)
-
-
 class StateManager:
     """Saves and restores a learner's state. Both of the learner's threads call it.
 
     Args:
-        learner_id: the learner's id.
-        exchange: shared with the background thread.
         registry: the live state, of all ranks in an island. None if the optimizer is unknown.
-        options: where the state is kept.
         resume_point: returns the learner's counters and versions.
+        training_state: replaces the state that goes into snapshots.
 
     Attributes:
         saved: the point to resume from, loaded by the script or from a checkpoint.
@@ -118,7 +80,7 @@ class StateManager:
         has_trainer: whether `declare_trainer` was called.
 
     Raises:
-        UsageError: as `StateOptions.check`.
+        UsageError: an option is invalid, or needs a state that the learner lacks.
     """
 
     def __init__(
@@ -126,26 +88,39 @@ class StateManager:
         learner_id: str,
         exchange: Exchange,
         registry: Registry | None,
-        options: StateOptions,
+        options: LearnerOptions,
         *,
         snapshots: SnapshotExchange,
         resume_point: Callable[[], ResumePoint],
+        training_state: Callable[[], TrainingState] | None,
     ) -> None:
-        options.check(registry)
+        client = options.client
+        can_save = registry is not None and registry.can_save
+        usual = client.recover if registry else "params"
+        self._recover = usual if options.recover is None else options.recover
+        directory = options.snapshots
+        if directory is None and (training_state or can_save):
+            directory = client.snapshots
+        _check_options(options, self._recover, registry)
+        if (directory and not (training_state or can_save)) or (training_state and not directory):
+            raise UsageError(
+                Reason.CONFIG_CONFLICT,
+                "give snapshots together with the optimizer, inner_state or training_state",
+            )
         self._learner_id = learner_id
         self._exchange = exchange
         self._options = options
         self._registry = registry
         self._resume_point = resume_point
-        if not isinstance(directory := options.snapshots, SnapshotDirectory):
+        self._training_state = training_state
+        if not isinstance(directory, SnapshotDirectory):
             directory = SnapshotDirectory(directory) if directory else None
         self.snapshots = snapshots
-        snapshots.keep_in(directory)
-        folder = None if options.recover == "params" else options.checkpoints
-        has_files = folder or options.resume_from or (directory and not options.training_state)
+        snapshots.directory = directory
+        folder = None if self._recover == "params" else client.checkpoints
         self._finder: Finder | None = None
-        if registry is not None and registry.can_save and has_files:
-            self._finder = Finder(learner_id, folder, options.resume_from)
+        if can_save and (folder or client.resume_from or (directory and not training_state)):
+            self._finder = Finder(learner_id, folder, client.resume_from)
         self.saved: ResumePoint | None = None
         self.source: Choice | None = None
         # The global step at which the optimizer that built this state was new, here or in a donor.
@@ -219,7 +194,7 @@ class StateManager:
         snapshots = self.snapshots
         if snapshots.directory is None and run.snapshots_url:
             try:
-                snapshots.keep_in(SnapshotDirectory(Url(run.snapshots_url)))
+                snapshots.directory = SnapshotDirectory(Url(run.snapshots_url))
             except UsageError as error:
                 self._exchange.connection.warn(Reason.SNAPSHOT_FAILED, error.message)
         patience_s = min(_OUTAGE_S, (self._options.join_timeout_s or math.inf) / 2)
@@ -328,7 +303,7 @@ class StateManager:
             offers += (self._trainer_offer,)
         elif self._num_script_steps is not None:
             offers += (Offer(StateSource.SCRIPT, self._num_script_steps),)
-        return best_source(offers, self._options.recover)
+        return best_source(offers, self._recover)
 
     # -- in the event loop -----------------------------------------------------------------
 
@@ -367,7 +342,6 @@ class StateManager:
         """Completes the restore after the join, and reports the source of the optimizer state."""
         exchange = self._exchange
         saved = self.saved
-        assert exchange.grant is not None, "joined"
         self._origin_of_state = origin = exchange.grant.origin
         self.source = choice = (self._recoverer and self._recoverer.choice) or self._choose_source()
         if self._recoverer is not None and self._recoverer.fresh_at is not None:
@@ -391,12 +365,13 @@ class StateManager:
         self._record_file(self._finder, journal)
         self._warn_of_damage(self._finder)
         if (path := self._finder.own_path(origin.run_uid)) is not None:
+            stop_timeout_s = 0.0 if self._options.is_local else self._options.client.stop_timeout_s
             self._writer = PeriodicWriter(
                 path,
                 self._capture,
-                every_s=self._options.checkpoint_every_s,
+                every_s=self._options.client.checkpoint_every_s,
                 warn=lambda cause: exchange.connection.warn(Reason.CHECKPOINT_FAILED, cause),
-                stop_timeout_s=self._options.stop_timeout_s or math.inf,
+                stop_timeout_s=stop_timeout_s or math.inf,
             )
             self._writer.checkpoint_id = self._checkpoint_id
 
@@ -408,7 +383,6 @@ class StateManager:
         """
         if not self._is_state_discarded:
             return
-        assert self._exchange.grant is not None, "joined"
         finder = self._finder
         origin = self._exchange.grant.origin
         is_left_to_script = (
@@ -443,8 +417,8 @@ class StateManager:
         if self._donor is not None and self._donor.holds_copy:
             raise DilocoError(Reason.CHECKPOINT_FAILED, "it is sending its state to a peer")
         self._free_checkpoint_copy()
-        if self._options.training_state is not None:
-            return self._options.training_state()
+        if self._training_state is not None:
+            return self._training_state()
         return self._capture(directory.part(cut.name, self._learner_id), keep="")
 
     def repair(self) -> None:
@@ -500,7 +474,7 @@ class StateManager:
             return
         if self._required_registry.can_capture:  # An island's other ranks may be gone.
             # Host memory holds one copy, so first write a snapshot's copy and drop a donation's.
-            self.snapshots.write(self._learner_id)
+            self.snapshots.write()
             if self._donor is not None:
                 self._donor.drop_copy()
             # Ctrl-C may have interrupted a step boundary, and left a fragment half written.
@@ -517,15 +491,14 @@ class StateManager:
         """
         snapshots = self.snapshots
         grant = self._exchange.grant
-        assert grant is not None, "joined"
         last_step = max(self._exchange.core.global_step, self._exchange.pushed_global_step)
         name = SnapshotName(grant.term, last_step)
-        is_wanted = grant.settings.snapshot_every != 0 and self._options.training_state is None
+        is_wanted = grant.settings.snapshot_every != 0 and self._training_state is None
         if is_wanted and snapshots.directory is not None and snapshots.recorded < last_step:
             self._free_checkpoint_copy()
             part = snapshots.directory.part(name, self._learner_id)
-            snapshots.capture(self._learner_id, name, partial(self._capture, part, keep=""))
-            snapshots.write(self._learner_id)
+            snapshots.capture(name, partial(self._capture, part, keep=""))
+            snapshots.write()
 
     def close(self) -> None:
         """Waits until the last checkpoint is written."""
@@ -540,7 +513,7 @@ class StateManager:
     @property
     def _is_state_discarded(self) -> bool:
         """Whether the optimizer's state is from rounds that a restore of the run has discarded."""
-        grant = self._exchange.grant
+        grant = self._exchange.last_grant
         return grant is not None and self._origin_of_state.is_discarded_by(grant.origin)
 
     def _load_from_snapshot(self, found: Found | None, snapshot: str) -> None:
@@ -571,7 +544,6 @@ class StateManager:
 
     @property
     def _merged_names(self) -> list[str]:
-        assert self._exchange.layout is not None, "joined"
         return [spec.name for spec in self._exchange.layout.tensors]
 
     def _check_memory(self) -> None:
@@ -621,9 +593,8 @@ class StateManager:
         """Warns of a fresh optimizer in the middle of a run, with the likeliest remedy."""
         core = self._exchange.core
         registry = self._registry
-        folder = self._options.checkpoints
-        grant = self._exchange.grant
-        branch_step, _ = grant.branch_point if grant else (None, None)
+        folder = self._options.client.checkpoints
+        branch_step, _ = self._exchange.grant.branch_point
         # A learner that has never trained and arrives within the first sync has lost nothing.
         num_fragments = len(core.versions)
         first_late_step = 1 if core.local_step > 0 else num_fragments
@@ -637,7 +608,7 @@ class StateManager:
             if folder is None:
                 return  # The script may keep the state by itself, and no launcher expects more.
             why = "pass the optimizer to the learner, or call assume_restored if you restore it"
-        elif self._options.recover == "params":
+        elif self._recover == "params":
             why = "set DILOCO_RECOVER=peer and DILOCO_CHECKPOINTS to keep it"
         elif failures:
             why = f"no peer gave its state, and {failures[0].message}"
@@ -662,6 +633,29 @@ class StateManager:
         for problem in sorted(self._required_registry.objects.problems - self._reported_problems):
             self._reported_problems.add(problem)
             self._exchange.connection.warn(reason, problem)
+
+
+def _check_options(options: LearnerOptions, recover: str, registry: Registry | None) -> None:
+    can_save = registry is not None and registry.can_save
+    for name in () if can_save else ("checkpoints", "resume_from", "stateful"):
+        if getattr(options, name):
+            raise UsageError(
+                Reason.CONFIG_CONFLICT,
+                f"{name} needs an nn.Module and its optimizer; pass the optimizer, or "
+                "inner_state=OptimizerState(model, optimizer)",
+            )
+    if recover not in RECOVER_MODES:
+        modes = ", ".join(RECOVER_MODES)
+        raise UsageError(Reason.CONFIG_INVALID, f"recover is {recover!r}; one of {modes}")
+    if recover != "params" and registry is None:
+        raise UsageError(
+            Reason.CONFIG_CONFLICT,
+            f"recover={recover!r} needs an inner state; give "
+            "inner_state=OptimizerState(model, optimizer)",
+        )
+    for location in (options.client.checkpoints, options.client.resume_from):
+        if isinstance(location, Url):
+            objects.require_backend(location)
 
 
 def _newest_step(versions: Mapping[int, Version]) -> int:

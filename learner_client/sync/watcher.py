@@ -274,7 +274,6 @@ class Watcher:
             DilocoError: the stream failed, and restarting the watch would not help.
         """
         exchange = self._link.exchange
-        assert exchange.layout is not None, "joined"
         # The request lists the digests of local weights, so that equal ones are not downloaded.
         for fragment in exchange.layout.fragments:
             if fragment.index not in self._held and not exchange.connection.synced.done():
@@ -315,7 +314,6 @@ class Watcher:
         """Runs one ``Watch`` call, and applies its updates. It always ends with an error."""
         link = self._link
         layout = link.exchange.layout
-        assert layout is not None, "joined"
         stager = UpdateStager(layout)
         request = pb.WatchRequest(
             run_id=grant.settings.run_id,
@@ -432,7 +430,6 @@ class Watcher:
             published = apply()
             # An update that keeps the steps since a push also needs the copy that was pushed.
             if (pushed := exchange.pushed_copy(index)) is not None:
-                assert exchange.layout is not None, "joined"
                 fragment = exchange.layout.fragments[index]
                 self._link.carrier.stage_pushed(fragment, published, pushed)
             return published

@@ -26,27 +26,22 @@ from decoupled_diloco.rpc.wire import incarnation_to
 from decoupled_diloco.threads import Thread, thread_pool
 from decoupled_diloco.v1 import synchronizer_pb2
 from decoupled_diloco.values.versions import Incarnation
-from learner_client.checkpoint.snapshots import write_checkpoints
 from learner_client.core.connection import Event, State, left_out
 from learner_client.core.learner_core import PullRequest
 from learner_client.core.retry import REJOIN, Backoff, is_fatal
-from learner_client.data.leased_data import LeasedData
-from learner_client.state.exchange import Exchange
 from learner_client.state.grants import Grant
 from learner_client.sync import join_wait
 from learner_client.sync.admission import Admission, fetch_facts
 from learner_client.sync.buffer_sync import BufferSync
-from learner_client.sync.carrier import AnyCarrier, caller_of
+from learner_client.sync.carrier import caller_of
 from learner_client.sync.lease_client import Leaser
 from learner_client.sync.lease_messages import add_failures
-from learner_client.sync.link import Identity, LearnerLink
+from learner_client.sync.link import LearnerLink, ProcessState
 from learner_client.sync.loader_notes import NoteSender
 from learner_client.sync.pusher import Pusher
-from learner_client.sync.routes import Routes
 from learner_client.sync.state_manager import StateManager
 from learner_client.sync.watcher import Candidates, Watcher
 from learner_client.transport.leaders import LeaderSearch
-from learner_client.transport.runtime import Runtime
 from learner_client.transport.tasks import cancel, together
 
 _LOG = logging.getLogger("learner_client")
@@ -58,38 +53,22 @@ _ENDED: Final = frozenset({State.FENCED, State.REFUSED, State.FINISHED})
 
 
 class Worker:
-    """Keeps one learner connected.
-
-    Args:
-        exchange: shared with the training thread.
-        data: the leased samples.
-        carrier: moves the fragments between the model and the wire.
-        identity: the learner's identity.
-        search: finds the leader.
-        runtime: clock, random generator and threading.
-        states: restores the training state, and donates it to peers.
-        buffers: shares the model's persistent buffers.
-    """
+    """Keeps one learner connected."""
 
     def __init__(
         self,
-        *,
-        exchange: Exchange,
-        data: LeasedData,
-        carrier: AnyCarrier,
-        identity: Identity,
+        link: LearnerLink,
         search: LeaderSearch,
-        runtime: Runtime | None = None,
         states: StateManager,
         buffers: BufferSync,
+        process: ProcessState,
     ) -> None:
-        self._exchange = exchange
-        self._data = data
-        self._snapshots = states.snapshots
-        self._carrier = carrier
-        self._identity = identity
+        self._link = link
+        self._name = link.identity.learner_id
+        self._exchange = link.exchange
+        self._runtime = link.runtime
+        self._process = process
         self._search = search
-        self._runtime = runtime or Runtime()
         self._states = states
         self._buffers = buffers
         self._backoff = Backoff()
@@ -98,7 +77,6 @@ class Worker:
         self._wake = asyncio.Event()
         self._stop = asyncio.Event()
         self._checkpoint_captured = asyncio.Event()
-        self._routes: Routes | None = None
         self._stop_reason = ""
         self._notices: deque[synchronizer_pb2.ReportRequest] = deque(maxlen=_MAX_NOTICES)
         self._seeded_as: Incarnation | None = None
@@ -111,7 +89,7 @@ class Worker:
     @property
     def num_chunks(self) -> int:
         """A count that rises whenever a part of an update arrives, at any rank."""
-        return 0 if self._routes is None else self._routes.num_chunks
+        return self._link.routes.num_chunks
 
     def start_thread(self) -> None:
         """Starts the background thread."""
@@ -165,32 +143,10 @@ class Worker:
     async def run(self) -> None:
         """Does the background work until it is stopped or nothing is left to do."""
         self._loop = asyncio.get_running_loop()
-        link = LearnerLink(
-            identity=self._identity,
-            exchange=self._exchange,
-            data=self._data,
-            snapshots=self._snapshots,
-            carrier=self._carrier,
-            transport=self._search.transport,
-            routes=Routes(
-                self._identity.learner_id,
-                self._search.transport,
-                self._search.dial,
-                self._exchange.connection.join_progress,
-            ),
-            runtime=self._runtime,
-        )
-        self._routes = link.routes
-        work = self._loop.create_task(self._serve(link))
+        link = self._link
+        work = self._loop.create_task(self._serve())
         stop = self._loop.create_task(self._stop.wait())
-        checkpoints = self._loop.create_task(
-            write_checkpoints(
-                link.snapshots,
-                self._identity.learner_id,
-                self._checkpoint_captured,
-                link.runtime,
-            )
-        )
+        checkpoints = self._loop.create_task(self._write_checkpoints())
         buffers = self._loop.create_task(self._buffers.run(link))
         joining = self._loop.create_task(join_wait.follow(link, self._search))
         try:
@@ -198,26 +154,33 @@ class Worker:
             await self._buffers.flush(link)
         finally:
             await cancel(work, stop, checkpoints, buffers, joining)
-            await self._leave(link)
+            await self._leave()
             await link.routes.aclose()
             await link.transport.aclose()
             self._exchange.connection.on_worker_ended()
 
-    async def _serve(self, link: LearnerLink) -> None:
+    async def _write_checkpoints(self) -> None:
+        """Writes the checkpoints for snapshots as they are captured, until it is cancelled."""
+        while True:
+            await self._checkpoint_captured.wait()
+            self._checkpoint_captured.clear()
+            await self._runtime.offload(self._link.snapshots.write)
+
+    async def _serve(self) -> None:
         """Restores a checkpoint and stays connected. The next step raises any permanent error."""
         try:
             if self._states.has_files:
-                await self._restore(link)
-            await self._stay_connected(link)
+                await self._restore()
+            await self._stay_connected()
         except DilocoError as error:
             self._exchange.connection.fail(error)
         except Exception as error:
-            _LOG.exception("%s: the background work failed", self._identity.learner_id)
+            _LOG.exception("%s: the background work failed", self._name)
             self._exchange.connection.fail(
                 DilocoError(Reason.INTERNAL, f"{type(error).__name__}: {error}; see the log")
             )
 
-    async def _restore(self, link: LearnerLink) -> None:
+    async def _restore(self) -> None:
         """Restores a checkpoint before the join, and retries until a leader describes the run.
 
         Only that description shows which checkpoints belong to the run.
@@ -226,7 +189,7 @@ class Worker:
         while True:
             try:
                 await self._search.settle()  # Chooses the synchronizer to talk to.
-                facts = await fetch_facts(link.transport)
+                facts = await fetch_facts(self._link.transport)
                 now = self._runtime.clock()
                 first_attempt_at = now if first_attempt_at is None else first_attempt_at
                 restore = partial(self._states.restore, facts, waited_s=now - first_attempt_at)
@@ -241,13 +204,14 @@ class Worker:
         pause_s = self._backoff.failed(self._runtime.rng.random())
         await self._runtime.sleep(self._search.pause_s(pause_s))
 
-    async def _stay_connected(self, link: LearnerLink) -> None:
+    async def _stay_connected(self) -> None:
         """Reconnects until the learner is fenced, refused or finished.
 
         A learner that is training keeps its incarnation and only reopens its streams. It rejoins
         only when the synchronizer requires it, so it cannot take its id back from a process that
         fenced it. If the leader has changed, it switches to the new one first.
         """
+        link = self._link
         saved = self._states.saved
         candidates = Candidates(link, self._states.saved_copy)
         watcher = Watcher(link, {} if saved is None else saved.copies, candidates)
@@ -258,18 +222,18 @@ class Worker:
         self._states.connect(link, watcher)
         grant = None
         leaser = Leaser(link)
-        self._data.on_want = lambda: self._call_soon(leaser.wanted.set)
+        link.data.on_want = lambda: self._call_soon(leaser.wanted.set)
         try:
             while self._exchange.connection.state not in _ENDED:
                 try:
                     await search.settle()  # Chooses the synchronizer to talk to.
                     if grant is None:
                         grant = await admission.join(watcher.versions)
-                    await self._run_connection(link, grant, watcher, pusher, leaser)
+                    await self._run_connection(grant, watcher, pusher, leaser)
                 except DilocoError as caught:
                     error = search.on_error(caught)
                     if error.reason is Reason.LEASE_LOST:
-                        self._data.lost()
+                        link.data.lost()
                         self._exchange.on_leases_lost()
                     if is_fatal(error):
                         self._exchange.connection.fail(error)
@@ -285,36 +249,34 @@ class Worker:
             await link.carrier.aclose()
 
     async def _run_connection(
-        self, link: LearnerLink, grant: Grant, watcher: Watcher, pusher: Pusher, leaser: Leaser
+        self, grant: Grant, watcher: Watcher, pusher: Pusher, leaser: Leaser
     ) -> None:
         """Runs one connection, from a successful join until it is lost."""
         self._notices.clear()
         pusher.keep_only(grant)
-        caller = caller_of(self._identity.learner_id, grant)
-        await link.carrier.connect(link.routes, self._search.transport.address, caller)
+        caller = caller_of(self._name, grant)
+        await self._link.carrier.connect(self._link.routes, self._search.transport.address, caller)
         if grant.seed and self._seeded_as != grant.incarnation:
-            await self._buffers.seed(link)
+            await self._buffers.seed(self._link)
             await self._seed(grant, watcher, pusher)
             self._seeded_as = grant.incarnation
         self._connection_failure = asyncio.get_running_loop().create_future()
         streams = (
-            self._run_report_stream(link, grant, pusher),
+            self._run_report_stream(grant, pusher),
             watcher.run(grant),
             self._states.recover(grant),
-            _wait_for(self._connection_failure),
+            asyncio.wait_for(self._connection_failure, None),
             # Raises if updates stall because another synchronizer leads.
-            self._search.keep_watch(
-                grant.settings.lease_timeout_s, lambda: self._watch_progress(link)
-            ),
+            self._search.keep_watch(grant.settings.lease_timeout_s, self._watch_progress),
             leaser.run(grant),
         )
         await together(*map(self._ignore_failure_if_finished, streams))
 
-    def _watch_progress(self, link: LearnerLink) -> tuple[bool, int]:
+    def _watch_progress(self) -> tuple[bool, int]:
         """Returns whether updates can arrive, and a count that rises with each of their chunks."""
         connection = self._exchange.connection
         may_come = connection.online and connection.state is not State.FINISHED
-        return may_come, link.routes.num_chunks
+        return may_come, self._link.routes.num_chunks
 
     def _fail_connection(self, error: DilocoError) -> None:
         """Makes `_run_connection` raise the error of a push, whose task runs outside it."""
@@ -332,21 +294,19 @@ class Worker:
 
     async def _seed(self, grant: Grant, watcher: Watcher, pusher: Pusher) -> None:
         """Uploads the initial weights of a new run, for as long as the leader wants them."""
-        layout = self._exchange.layout
-        assert layout is not None, "joined"
-        for fragment in layout.fragments:
+        for fragment in self._exchange.layout.fragments:
             vector = await watcher.read_seed(fragment)
             if not await pusher.seed(fragment.index, vector, grant):
                 break
             self._exchange.connection.join_progress.reach("seed", fragment.index)
         self._exchange.connection.on_event(Event.SEEDED)
 
-    async def _run_report_stream(self, link: LearnerLink, grant: Grant, pusher: Pusher) -> None:
+    async def _run_report_stream(self, grant: Grant, pusher: Pusher) -> None:
         """Runs the bidirectional report stream."""
         self._current_stream = stream_token = object()
-        requests = self._report_requests(link, grant, stream_token)
+        requests = self._report_requests(grant, stream_token)
         try:
-            async with contextlib.aclosing(link.transport.report(requests)) as responses:
+            async with contextlib.aclosing(self._link.transport.report(requests)) as responses:
                 try:
                     async for response in responses:
                         self._backoff.succeeded()
@@ -376,7 +336,7 @@ class Worker:
             self._exchange.on_last_step(response.stop.global_step)
             self._exchange.connection.on_event(Event.STOP, "complete", response.stop.reason)
         elif kind == "snapshot":
-            self._snapshots.on_notice(
+            self._link.snapshots.on_notice(
                 grant.term, response.snapshot.global_step, over=response.snapshot.over
             )
         elif kind == "quarantine":
@@ -436,7 +396,7 @@ class Worker:
         self._wake.set()
 
     async def _report_requests(
-        self, link: LearnerLink, grant: Grant, stream_token: object
+        self, grant: Grant, stream_token: object
     ) -> AsyncGenerator[synchronizer_pb2.ReportRequest]:
         """Yields a hello, and then notices and step reports, with heartbeats in between.
 
@@ -444,9 +404,9 @@ class Worker:
         the reports of its successor.
         """
         hello = synchronizer_pb2.ReportHello(
-            learner_id=self._identity.learner_id,
+            learner_id=self._name,
             incarnation=incarnation_to(grant.incarnation),
-            clock=link.clock(),
+            clock=self._link.clock(),
             usual_loss=self._loss_to_end_quarantine,
         )
         yield synchronizer_pb2.ReportRequest(hello=with_flags(hello))
@@ -465,7 +425,7 @@ class Worker:
             report = self._exchange.take_report()
             if report is not None:
                 is_sent = False
-                step = link.encode_report(report)
+                step = self._link.encode_report(report)
                 notes.add(step, self._exchange.signals.loaders)
                 try:
                     yield synchronizer_pb2.ReportRequest(inner_step=step)
@@ -483,9 +443,9 @@ class Worker:
                 if self._current_stream is not stream_token:
                     return
                 heartbeat = synchronizer_pb2.Heartbeat(
-                    clock=link.clock(),
-                    idle_seconds=self._exchange.idle_seconds(),
-                    paused=self._exchange.is_paused(),
+                    clock=self._link.clock(),
+                    idle_seconds=self._process.idle_seconds(),
+                    paused=self._process.is_paused(),
                 )
                 yield synchronizer_pb2.ReportRequest(heartbeat=heartbeat)
                 due_at = self._runtime.clock() + interval_s
@@ -494,39 +454,35 @@ class Worker:
         """Yields the queued notices, the snapshots that lack this learner, and the warnings."""
         while self._notices:
             yield self._notices.popleft()
-        for name, reason in self._snapshots.take_missing():
+        for name, reason in self._link.snapshots.take_missing():
             if name.term == grant.term:
                 missing = synchronizer_pb2.PartMissing(global_step=name.global_step, reason=reason)
                 yield synchronizer_pb2.ReportRequest(part_missing=missing)
         # A learner that is about to leave keeps its warnings for the ``Leave`` request.
-        if not self._exchange.connection.warnings.are_kept:
+        if not self._exchange.connection.keeps_warnings:
             for warning in self._take_warnings():
                 yield synchronizer_pb2.ReportRequest(warning=warning)
 
     def _take_warnings(self) -> Iterator[synchronizer_pb2.LearnerWarning]:
-        for code, message in self._exchange.connection.warnings.take():
+        for code, message in self._exchange.connection.take_warnings():
             yield synchronizer_pb2.LearnerWarning(reason=code, message=message)
 
-    async def _leave(self, link: LearnerLink) -> None:
+    async def _leave(self) -> None:
         """Sends Leave so that no round waits for this learner. Gives up after a short timeout."""
-        grant = self._exchange.grant
+        grant = self._exchange.last_grant
         state = self._exchange.connection.state
         if grant is not None and state not in (State.FENCED, State.REFUSED):
-            data = self._data
+            data = self._link.data
             request = synchronizer_pb2.LeaveRequest(
-                learner_id=self._identity.learner_id,
+                learner_id=self._name,
                 incarnation=incarnation_to(grant.incarnation),
                 reason=self._stop_reason,
-                clock=link.clock(),
+                clock=self._link.clock(),
                 failed_after_steps=data.num_steps,
                 warnings=self._take_warnings(),
             )
             add_failures(request, data.list_failures())
             with contextlib.suppress(DilocoError, TimeoutError):
                 async with self._runtime.limit(_LEAVE_S):
-                    self._exchange.connection.on_left(await link.transport.leave(request))
+                    self._exchange.connection.on_left(await self._link.transport.leave(request))
         self._exchange.connection.on_event(Event.LEAVE, "left", self._stop_reason)
-
-
-async def _wait_for(future: asyncio.Future[None]) -> None:
-    await future

@@ -16,10 +16,10 @@ from torch.utils.data import DataLoader
 from benchmarks.harness.polling import wait_for
 from decoupled_diloco.values.data_sources import UNNAMED
 from examples.common import SAMPLES, train_step
-from learner_client import Learner, OptimizerState, UsageError, wiring
+from learner_client import Learner, OptimizerState, UsageError
 from learner_client.integrations import huggingface, lightning
 from learner_client.integrations.loading import ShardedStream
-from learner_client.sync.state_manager import StateOptions
+from learner_client.sync.state_manager import StateManager
 from tests.extras.running import assert_same, python
 from tests.extras.trainers import QUIET, Module, Padded, hf_trainer, local, pl_trainer
 
@@ -318,11 +318,7 @@ def test_recover_comes_from_the_argument_then_the_variable_then_is_peer(
 ):
     monkeypatch.setenv("DILOCO_RECOVER", variable)
     modes = []
-    monkeypatch.setattr(
-        wiring,
-        "StateOptions",
-        lambda **given: modes.append(given["recover"]) or StateOptions(**given),
-    )
+    monkeypatch.setattr(StateManager, "before_join", lambda states: modes.append(states._recover))
     diloco = local(lightning, 1, **options)
     pl_trainer(diloco).fit(Module(diloco))
     assert modes == [expected]

@@ -247,7 +247,6 @@ class JaxLearner(Learner):
     def _begin(self, entered_at: float) -> None:
         """Compiles the reads and writes of all fragments, once the leader has sent their layout."""
         layout = self._root.exchange.layout
-        assert layout is not None, "joined"
         try:
             # Steps that compile would miss their rounds, and their work would be discarded.
             self._parameters.compile_copies(layout.fragments)

@@ -116,7 +116,7 @@ async def test_a_learner_that_trains_through_a_restore_goes_back_with_the_run(tm
     learner, saved = script.learner, load_training_state(part)
     restore_store(store, SETTINGS.run_id, snapshots, "latest")
     async with running(store, 1, SETTINGS, snapshots=snapshots) as fleet:
-        learner._session._components.search.leadership.add_addresses([fleet.address])
+        learner._session._search.leadership.add_addresses([fleet.address])
         await script.train_until(lambda: learner.status.state_source == "snapshot")
         moment = script.optimizer.state[script.model[1].weight]["exp_avg"]
         assert torch.equal(moment, saved.inner["optimizer.1.weight.exp_avg"])
@@ -149,7 +149,7 @@ async def test_a_second_restore_replaces_one_whose_file_is_still_being_read(tmp_
     session = script.learner._session
 
     async def follow(fleet, snapshot):
-        session._components.search.leadership.add_addresses([fleet.address])
+        session._search.leadership.add_addresses([fleet.address])
         exchange = session.exchange
         await script.train_until(lambda: exchange.grant.origin.restored_snapshot == snapshot)
         descend(script.model, script.optimizer)

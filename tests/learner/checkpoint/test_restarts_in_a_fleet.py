@@ -172,7 +172,7 @@ async def test_a_learner_does_not_rejoin_another_run_of_the_same_name(tmp_path):
         fleet = await first.enter_async_context(serving(settings=SETTINGS))
         async with Script(fleet, tmp_path) as script:
             await script.rounds(2)
-            script.learner._session._components.search.leadership.add_addresses([other.address])
+            script.learner._session._search.leadership.add_addresses([other.address])
             await first.aclose()
             with pytest.raises(DilocoError, match="RUN_MISMATCH"):
                 await script.rounds(100)

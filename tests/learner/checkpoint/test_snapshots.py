@@ -294,10 +294,10 @@ async def test_clocks_report_progress_until_the_checkpoint_is_written(tmp_path, 
         monkeypatch.setattr("learner_client.checkpoint.training_state.write_slices", write_watched)
         await notice(service, learner, 1)
         with monkeypatch.context() as patch:
-            patch.setattr(snapshots, "write", lambda _learner_id: None)
+            patch.setattr(snapshots, "write", lambda: None)
             assert await reported_snapshot(service, model, learner) == 0
         assert service.steps[-1].clock.checkpoint_progress > len(model.state_dict())
-        snapshots.write(NAME)
+        snapshots.write()
         assert len(counts) > len(model.state_dict())
         assert counts == sorted(set(counts))
         assert await reported_snapshot(service, model, learner) == 1

@@ -68,7 +68,7 @@ async def test_updates_reach_a_hidden_copy(wrapper):
 def observers_of(wrapper, inner=None, **options) -> set[str]:
     parameters = wrapper(ModuleParameters(make_model(), check_updates=inner))
     learner = make_learner(None, parameters, **options)
-    observers = learner._session._components.observers
+    observers = learner._session._observers
     return {type(each).__name__ for each in observers if getattr(each, "_protects", True)}
 
 

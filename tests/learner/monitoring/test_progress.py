@@ -46,7 +46,7 @@ def test_a_learner_of_a_fleet_logs_them(monkeypatch, caplog):
     with caplog.at_level(logging.INFO), served() as running:
         with Learner(make_model(), address=running.address, learner_id="a") as learner:
             learner.step(num_tokens=8, loss=1.5)
-        learner._session._monitor.progress._spool.close(timeout_s=60)
+        learner._session._progress_lines._spool.close(timeout_s=60)
     assert "diloco: global step 0 | loss 1.5 | tokens/s" in caplog.text
 
 

@@ -60,7 +60,9 @@ def test_join_outlasts_its_timeout_only_while_the_seed_of_another_advances(num_a
         clock, layout = asyncio.get_running_loop().time, SimpleNamespace(num_fragments=4)
         link = SimpleNamespace(
             exchange=SimpleNamespace(
-                connection=SimpleNamespace(synced=synced, join_progress=meter), layout=layout
+                connection=SimpleNamespace(synced=synced, join_progress=meter),
+                has_layout=True,
+                layout=layout,
             ),
             identity=SimpleNamespace(learner_id="a"),
             runtime=SimpleNamespace(has_time=True, clock=clock, sleep=asyncio.sleep),

@@ -118,7 +118,7 @@ async def test_an_update_overwrites_for_cause_or_if_a_step_could_be_merged_twice
         if case == "adopted after the pull":
             run.learner.adopt_published()
         if case == "discarded":
-            run.learner._session.discard_progress()
+            run.learner._session.exchange.void_progress()
         run.step()
         published = await run.publish(1)
         run.step()

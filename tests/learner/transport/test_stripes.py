@@ -197,9 +197,7 @@ async def test_a_learner_trains_over_the_connections_that_it_is_given():
                     a.step(num_tokens=1)
                     await asyncio.sleep(0.02)
                 assert link.num_accepted == 1 + 3
-                assert not any(
-                    x.rest_left_s for x in a._session._components.search.transport.extras._opened
-                )
+                assert not any(x.rest_left_s for x in a._session._search.transport.extras._opened)
 
 
 @pytest.mark.asyncio

@@ -252,7 +252,7 @@ def test_certificates_change_under_load_and_nothing_is_dropped(tmp_path: Path) -
         assert pushed[:2] == watched * 2
         assert len(set(pushed)) == 3, "one more connection for each set of certificates"
         # Channels without calls in flight are closed. The first and the newest remain.
-        bulk = learner._session._components.search.transport._calls._bulk
+        bulk = learner._session._search.transport._calls._bulk
         running.wait(lambda: len(bulk._left) == 1)
 
 

@@ -139,7 +139,9 @@ class SimulatedLearner(Process):
         except DilocoError as error:
             if loop.is_alive:
                 if not self.is_hostile:
-                    incarnation = None if exchange.grant is None else exchange.grant.incarnation
+                    incarnation = (
+                        None if exchange.last_grant is None else exchange.grant.incarnation
+                    )
                     environment.oracle.on_learner_stopped(self.learner_id, loop, incarnation, error)
                 self.kill()
 

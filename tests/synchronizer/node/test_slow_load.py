@@ -57,7 +57,7 @@ async def join_during_load(hub, reads, *, lacks_peer=False):
         for count in (1, 2):
             before = session.exchange.connection.join_progress.count
             reads.release()
-            await until(lambda n=count: n in session._components.search.loads._highest.values())
+            await until(lambda n=count: n in session._search.loads._highest.values())
             assert session.exchange.connection.join_progress.count > before
         reads.release(100)
         if lacks_peer:
