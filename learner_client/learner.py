@@ -2,6 +2,7 @@
 
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import fields
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Literal, Self
@@ -180,33 +181,9 @@ class Learner(Participant):
         checked = checked_parameters(model, is_asked=bool(check_updates))
         if checked is not None and checked.check_updates is not None:
             check_updates = checked.check_updates
-        options = LearnerOptions(
-            learner_id=learner_id,
-            mode=mode,
-            settings=settings,
-            address=address,
-            run_id=run_id,
-            frozen_weights=frozen_weights,
-            merged_buffers=merged_buffers,
-            recover=recover,
-            checkpoints=checkpoints,
-            checkpoint_every_s=checkpoint_every_s,
-            resume_from=resume_from,
-            snapshots=snapshots,
-            stateful=stateful,
-            labels=labels,
-            fingerprints=fingerprints,
-            tokenizer=tokenizer,
-            join_timeout_s=join_timeout_s,
-            automatic=automatic,
-            check_updates=check_updates,
-            exit_on_sigterm=exit_on_sigterm,
-            security=security,
-            connections=connections,
-            metrics_address=metrics_address,
-            journal=journal,
-            **private,
-        )
+        arguments = locals()  # Those that do not describe the model go on under their own names.
+        names = arguments.keys() & {x.name for x in fields(LearnerOptions)}
+        options = LearnerOptions(**{name: arguments[name] for name in names}, **private)
         hooks = StepHooks(model, optimizer, tokens_per_step, weight_copies)
         copies = optimizer_options(inner_state, hooks, weight_copies)
         super().__init__(
@@ -230,7 +207,10 @@ class Learner(Participant):
             )
         registry = None
         if (inner_state := inner_state or hooks.inner_state) is not None:
-            registry = self._create_registry(model, inner_state, copies["weight_copies"])
+            module = model.module if isinstance(model, ModuleParameters) else None
+            registry = Registry(
+                module, inner_state, stateful, self._position, copies["weight_copies"]
+            )
         if isinstance(model, ModuleParameters):
             self._transfers = model.transfers
         if checked is not None:
@@ -280,12 +260,6 @@ class Learner(Participant):
         """Leaves the run and waits for the background task to end."""
         self.close(reason)
         await self._root.wait_closed()
-
-    def _create_registry(
-        self, model: Parameters, inner_state: InnerState, copies: WeightCopiesAdapter | None, /
-    ) -> Registry:
-        module = model.module if isinstance(model, ModuleParameters) else None
-        return Registry(module, inner_state, self._options.stateful, self._position, copies)
 
     @property
     def _view(self) -> View:

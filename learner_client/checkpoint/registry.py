@@ -237,7 +237,7 @@ class Registry:
     def outgoing(self, donate: pb.Donate) -> OutgoingTensors:
         """Copies the optimizer's state for a peer. Call it on the training thread."""
         self.release()
-        return OutgoingTensors(self.copy_inner(self._inner_tensors()))
+        return OutgoingTensors(self._copy_inner(self._inner_tensors()))
 
     def incoming(self, header: pb.RecoverHeader, max_bytes: int, errand: Errand) -> Incoming:
         """Returns the receiver for a donor's header. Raises as `IncomingTensors`.
@@ -249,7 +249,7 @@ class Registry:
     def take(self, received: NotedTensors) -> None:
         """Restores what `incoming` has received, whole or not at all. Raises ``DilocoError``."""
         shapes = {key: x.shape for key, x in received.items()}
-        self.check_not_empty(shapes)
+        self._check_not_empty(shapes)
         state = noted({key: received[key] for key in resharding.select(shapes, {})}, received.notes)
         state.is_disposable = True
         received.clear()
@@ -257,7 +257,7 @@ class Registry:
 
     # -- shared with an island's ranks -----------------------------------------------------
 
-    def copy_inner(self, tensors: Tensors) -> Tensors:
+    def _copy_inner(self, tensors: Tensors) -> Tensors:
         """Copies live optimizer state to the host. A script's own ``capture`` has done so."""
         return tensors if self._plain_optimizer is None else copied(tensors)
 
@@ -267,7 +267,7 @@ class Registry:
     def _box_of(self, _name: str, tensor: torch.Tensor) -> Box:
         return whole_box(tensor.shape)
 
-    def check_not_empty(self, keys: Collection[str]) -> None:
+    def _check_not_empty(self, keys: Collection[str]) -> None:
         """Raises ``LAYOUT_MISMATCH`` if a peer's state has no keys, although it should."""
         if not keys and self._optimizer is not None and self._optimizer.is_stateful():
             raise DilocoError(

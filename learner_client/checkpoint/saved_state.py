@@ -1,8 +1,8 @@
 """Encodes a learner's state as a flat dict of tensors for safetensors. Nothing is pickled."""
 
-import contextlib
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, replace
+from functools import partial
 
 import torch
 
@@ -78,6 +78,7 @@ class ResumePoint:
 
     def to_dict(self, *, copy: bool = True) -> dict[str, torch.Tensor]:
         """Returns the state as named tensors. Without ``copy``, they must not be changed."""
+        on_cpu = partial(torch.tensor, device="cpu")
         totals = self.counters.totals
         rows = [(totals.num_steps, totals.num_tokens)]
         rows += [(origin.num_steps, origin.num_tokens) for origin in self.counters.origins]
@@ -85,38 +86,32 @@ class ResumePoint:
         versions = [self.published[p][0] for p in sorted(self.published)]
         is_xxh3 = [DigestKind.of(v.digest) is DigestKind.XXH3 for v in versions]
         state = {
-            "format": torch.tensor(
-                [_WITH_COPIES if self.copies else _WITHOUT_COPIES], device="cpu"
-            ),
-            "fingerprint": torch.tensor(
-                list(bytes.fromhex(self.fingerprint)), dtype=torch.uint8, device="cpu"
-            ),
-            "local_step": torch.tensor([self.local_step], device="cpu"),
-            "counters": torch.tensor(rows, device="cpu"),
-            "applied": torch.tensor(applied, device="cpu"),
-            "versions": torch.tensor([(v.term, v.global_step) for v in versions], device="cpu"),
-            "xxh3": torch.tensor(is_xxh3, device="cpu"),
+            "format": on_cpu([_WITH_COPIES if self.copies else _WITHOUT_COPIES]),
+            "fingerprint": on_cpu(list(bytes.fromhex(self.fingerprint)), dtype=torch.uint8),
+            "local_step": on_cpu([self.local_step]),
+            "counters": on_cpu(rows),
+            "applied": on_cpu(applied),
+            "versions": on_cpu([(v.term, v.global_step) for v in versions]),
+            "xxh3": on_cpu(is_xxh3),
         }
         if self.cut is not None:
             name = self.cut.name
-            state["cut"] = torch.tensor(
-                [name.term, name.global_step, self.cut.num_tokens], device="cpu"
-            )
+            state["cut"] = on_cpu([name.term, name.global_step, self.cut.num_tokens])
         if self.leases is not None:
             state["leases"] = self.leases.to_tensor()
             if named := self.leases.named_to_json():
                 state["named_leases"] = json_tensor(named)
         if self.trace:
-            state["trace"] = torch.tensor(list(self.trace), dtype=torch.uint8, device="cpu")
+            state["trace"] = on_cpu(list(self.trace), dtype=torch.uint8)
         if self.origin.run_uid:
             state["origin"] = json_tensor(asdict(self.origin))
         if self.fresh_at:
-            state["fresh_at"] = torch.tensor([self.fresh_at], device="cpu")
+            state["fresh_at"] = on_cpu([self.fresh_at])
         if self.is_void:
-            state["void"] = torch.tensor([True], device="cpu")
+            state["void"] = on_cpu([True])
         if not self.copies:
             digests = [list(v.digest) for v in versions]
-            state["digests"] = torch.tensor(digests, dtype=torch.uint8, device="cpu")
+            state["digests"] = on_cpu(digests, dtype=torch.uint8)
         for p, (_, vector) in sorted(self.copies.items()):
             # Outer gradients are computed against the original, and callers may change the result.
             state[f"published.{p}"] = vector.clone() if copy else vector
@@ -129,26 +124,19 @@ def saved_state_from(state: Mapping[str, torch.Tensor]) -> ResumePoint:
     Raises:
         UsageError: ``CONFIG_INVALID`` if it is not such a state.
     """
-    with _validating():
-        saved = _read(state)
-        published = dict(saved.published)
-        for p, (version, stored) in saved.copies.items():
-            vector = host_vector(len(stored)).copy_(stored.detach())
-            digest = copy_digest(bytes_of(vector), DigestKind.of(version.digest))
-            published[p] = (replace(version, digest=digest), vector)
-        return replace(saved, published=published)
+    saved = check_saved_state(state)
+    published = dict(saved.published)
+    for p, (version, stored) in saved.copies.items():
+        vector = host_vector(len(stored)).copy_(stored.detach())
+        digest = copy_digest(bytes_of(vector), DigestKind.of(version.digest))
+        published[p] = (replace(version, digest=digest), vector)
+    return replace(saved, published=published)
 
 
-def check_saved_state(state: Mapping[str, torch.Tensor]) -> None:
-    """Raises as `saved_state_from`, without copying or reading the published copies."""
-    with _validating():
-        _read(state)
-
-
-@contextlib.contextmanager
-def _validating() -> Iterator[None]:
+def check_saved_state(state: Mapping[str, torch.Tensor]) -> ResumePoint:
+    """Like `saved_state_from`, without copying or hashing the published copies."""
     try:
-        yield
+        return _read(state)
     except (KeyError, ValueError, IndexError, RuntimeError, TypeError, AttributeError) as error:
         raise UsageError(
             Reason.CONFIG_INVALID,

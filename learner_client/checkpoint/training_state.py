@@ -59,7 +59,6 @@ _SLICE_BYTES: Final = 4 << 20
 
 _MT19937_WORDS: Final = 624
 
-_READ_BYTES = 1 << 20
 _UNSYNCED_BYTES = 256 << 20
 
 
@@ -190,7 +189,7 @@ def save_training_state(path: Path | Url | str, state: TrainingState) -> None:
     slices = _slices_of(state)
     target = path_or_url(path)
     if isinstance(target, Url):
-        objects.write(target, _noting_progress(slices))
+        objects.write(target, slices)
     else:
         write_atomically(target, lambda temporary: write_slices(temporary, slices))
 
@@ -203,7 +202,9 @@ def _slices_of(state: TrainingState) -> Iterator[memoryview]:
         metadata["global_step"] = str(int(state.learner["versions"][:, 1].max()))
     if notes := metadata_for(notes_of(state.inner)):
         metadata |= {_NOTES_DIGEST: _digest_notes(notes)} | notes
-    yield from safetensors_io.iter_slices(entries, metadata, _SLICE_BYTES)
+    for view in safetensors_io.iter_slices(entries, metadata, _SLICE_BYTES):
+        yield view
+        note_progress()
     if state.other_ranks is not None:
         state.other_ranks.result()  # Their error keeps this file from being committed.
 
@@ -228,12 +229,6 @@ def read_label(path: Path | Url) -> Label:
         return Label(Origin(**origin), int(global_step))
     except ValueError, KeyError, TypeError:
         return Label(Origin(), 0)
-
-
-def _noting_progress(slices: Iterator[memoryview]) -> Iterator[memoryview]:
-    for view in slices:
-        yield view
-        note_progress()
 
 
 def load_training_state(path: Path | Url | str) -> TrainingState:
@@ -387,14 +382,8 @@ def _by_key(order: DeviceOrder) -> dict[str, torch.device]:
     return {f"{x.type}.{i}" if i else x.type: x for i, x in enumerate(order.devices)}
 
 
-# Writes and hashes large files slice by slice.
-
-
 def write_slices(path: Path, slices: Iterable[memoryview]) -> None:
-    """Writes a file and notes progress after each slice.
-
-    It syncs as it goes, since one long sync at the end would look like a hanging disk.
-    """
+    """Syncs as it writes, since one long sync at the end would look like a hanging disk."""
     with path.open("wb") as file:
         num_unsynced = 0
         for view in slices:
@@ -402,13 +391,9 @@ def write_slices(path: Path, slices: Iterable[memoryview]) -> None:
             if num_unsynced >= _UNSYNCED_BYTES:
                 os.fsync(file.fileno())
                 num_unsynced = 0
-            note_progress()
 
 
 def sha256_of(path: Path) -> str:
     """Returns the SHA-256 of a file's bytes, in hexadecimal."""
-    digest = hashlib.sha256()
     with path.open("rb") as file:
-        while chunk := file.read(_READ_BYTES):
-            digest.update(chunk)
-    return digest.hexdigest()
+        return hashlib.file_digest(file, "sha256").hexdigest()

@@ -61,15 +61,20 @@ class Leadership:
 
     Args:
         configured: addresses from the settings, at least one; they are never dropped.
+
+    Attributes:
+        current: the address of the current synchronizer.
+        term: the term that it claims to lead, or 0 if unknown.
+        highest: the highest term seen, or 0.
     """
 
     def __init__(self, configured: Sequence[str]) -> None:
         assert configured, "there is at least one address"
         self._configured = tuple(dict.fromkeys(configured))
         self._learnt: tuple[str, ...] = ()
-        self._current = self._configured[0]
-        self._term = 0
-        self._highest = 0
+        self.current = self._configured[0]
+        self.term = 0
+        self.highest = 0
         self._joined = 0
         self._is_declined = False
 
@@ -79,49 +84,34 @@ class Leadership:
         return self._configured + self._learnt
 
     @property
-    def current(self) -> str:
-        """Address of the current synchronizer."""
-        return self._current
-
-    @property
-    def term(self) -> int:
-        """The term that the current synchronizer claims to lead, or 0 if unknown."""
-        return self._term
-
-    @property
-    def highest(self) -> int:
-        """The highest term seen, or 0."""
-        return self._highest
-
-    @property
     def is_current_latest(self) -> bool:
         """Whether no term later than the current synchronizer's has been seen."""
-        return self._term >= self._highest
+        return self.term >= self.highest
 
     def add_addresses(self, addresses: Iterable[str]) -> None:
         """Adds valid addresses received from a peer, up to a fixed limit."""
         named = (*islice(addresses, _MAX_READ), *self._learnt)
         new = [a for a in dict.fromkeys(named) if a not in self._configured]
         kept = new[:MAX_LEARNT]
-        if self._current in new[MAX_LEARNT:]:
-            kept[-1] = self._current
+        if self.current in new[MAX_LEARNT:]:
+            kept[-1] = self.current
         self._learnt = tuple(kept)
 
     def observe(self, term: int) -> None:
         """Records a term seen in any message."""
-        self._highest = max(self._highest, term)
+        self.highest = max(self.highest, term)
 
     def chosen(self, answer: Answer) -> None:
         """Makes the synchronizer that gave this answer the current one."""
-        if answer.address != self._current:
+        if answer.address != self.current:
             self._is_declined = False
-        self._current = answer.address
-        self._term = answer.term
+        self.current = answer.address
+        self.term = answer.term
         self.observe(answer.term)
 
     def joined(self, term: int) -> None:
         """Records that the current synchronizer accepted a join as the leader of ``term``."""
-        self._term = self._joined = term
+        self.term = self._joined = term
         self._is_declined = False
         self.observe(term)
 
@@ -131,7 +121,7 @@ class Leadership:
 
     def drop_forged_claim(self) -> None:
         """Falls back to the term of the last join, because the highest claim was forged."""
-        self._highest = self._joined
+        self.highest = self._joined
 
     def choose(self, answers: Sequence[Answer]) -> Answer | None:
         """Picks the synchronizer to follow after a disconnect, or None if no leader qualifies.
@@ -144,13 +134,13 @@ class Leadership:
             self.observe(answer.term)
         return max(
             (a for a in answers if self.is_acceptable(a)),
-            key=lambda a: (a.term, own if a.address == self._current else 0),
+            key=lambda a: (a.term, own if a.address == self.current else 0),
             default=None,
         )
 
     def is_acceptable(self, answer: Answer) -> bool:
         """Whether the answer comes from a leader of the highest term seen."""
-        return answer.leads and answer.term >= self._highest
+        return answer.leads and answer.term >= self.highest
 
     def stays(self, answers: Sequence[Answer]) -> bool:
         """Whether to stay with the current synchronizer, which is still connected.
@@ -159,7 +149,7 @@ class Leadership:
         """
         for answer in answers:
             self.observe(answer.term)
-        has_declined = any(a.follows for a in answers if a.address == self._current)
+        has_declined = any(a.follows for a in answers if a.address == self.current)
         return self.is_current_latest and not has_declined
 
 

@@ -51,12 +51,15 @@ class DueFragments:
     Args:
         num_fragments: P.
         overlap: tau.
+
+    Attributes:
+        global_step: the latest global step known to be committed.
     """
 
     def __init__(self, num_fragments: int, overlap: int) -> None:
         self._num_fragments = num_fragments
         self._overlap = overlap
-        self._global_step = 0
+        self.global_step = 0
         self._scheduled: tuple[int, ...] = ()
         self._scheduled_at = -1
         self._is_lockstep = False
@@ -65,23 +68,18 @@ class DueFragments:
         self._num_steady_steps = 0  # in a row, each of which served exactly one round
 
     @property
-    def global_step(self) -> int:
-        """The latest global step known to be committed."""
-        return self._global_step
-
-    @property
     def span(self) -> int:
         """The rounds that one step serves, according to the last schedule."""
         return max(len(self._scheduled) - self._overlap, 1)
 
     def observe(self, global_step: int) -> None:
         """Records a committed global step."""
-        if global_step > self._global_step:  # noqa: PLR1730 - cheaper, twice a step
-            self._global_step = global_step
+        if global_step > self.global_step:  # noqa: PLR1730 - cheaper, twice a step
+            self.global_step = global_step
 
     def rewound(self, global_step: int) -> None:
         """Records the global step at which a new term starts, which may be lower than before."""
-        self._global_step = global_step
+        self.global_step = global_step
         self._scheduled_at = -1
         self._pulled = None
 
@@ -128,15 +126,13 @@ class DueFragments:
     def at_rest(self) -> tuple[int, ...]:
         """Returns the fragments that a resting learner keeps copied: as many as for a long span."""
         count = min(self._overlap + 1 + self._num_fragments // 2, self._num_fragments)
-        return tuple(
-            (self._global_step + 1 + ahead) % self._num_fragments for ahead in range(count)
-        )
+        return tuple((self.global_step + 1 + ahead) % self._num_fragments for ahead in range(count))
 
     def now(self) -> tuple[int, ...]:
         """Returns the due fragments, most urgent first. If the schedule is stale, it predicts."""
-        if self._scheduled and self._scheduled_at >= self._global_step:
+        if self._scheduled and self._scheduled_at >= self.global_step:
             return self._scheduled
-        first = self._global_step + 1
+        first = self.global_step + 1
         count = max(self._overlap + 1, len(self._scheduled))
         steps = range(first, first + min(count, self._num_fragments))
         return tuple(step % self._num_fragments for step in steps)
@@ -222,9 +218,12 @@ class LearnerCore:
     Args:
         num_fragments: P.
         overlap: tau.
-        local_step: the local step to resume at.
+        local_step: the inner steps of this learner id, across restarts. Also an attribute.
         counters: from a saved state; from zero by default.
         versions: version applied of each fragment, from a saved state.
+
+    Attributes:
+        term: the term of leadership, as granted at the last join.
     """
 
     def __init__(
@@ -239,8 +238,8 @@ class LearnerCore:
         self.counters = counters or Counters(num_fragments)
         self.due = DueFragments(num_fragments, overlap)
         self._num_fragments = num_fragments
-        self._term = self._begun_at = 0
-        self._local_step = local_step
+        self.term = self._begun_at = 0
+        self.local_step = local_step
         self._position = (0, 0)
         self._versions: dict[int, Version] = {}
         self._known = [0] * num_fragments
@@ -253,19 +252,9 @@ class LearnerCore:
             self._adopt(fragment, version)
 
     @property
-    def local_step(self) -> int:
-        """Inner steps of this learner id, across restarts."""
-        return self._local_step
-
-    @property
     def global_step(self) -> int:
         """Global step of the newest update applied."""
         return self._position[1]
-
-    @property
-    def term(self) -> int:
-        """Term of leadership, as granted at the last Join."""
-        return self._term
 
     @property
     def versions(self) -> dict[int, Version]:
@@ -286,13 +275,13 @@ class LearnerCore:
 
         A local step too large to increment is ignored. An old store may hold such a value.
         """
-        if term != self._term:
-            self._term = term
+        if term != self.term:
+            self.term = term
             self._begun_at = global_step
             self.due.rewound(global_step)
         self.due.observe(global_step)
         if local_step <= MOST_STEPS:
-            self._local_step = max(self._local_step, local_step)
+            self.local_step = max(self.local_step, local_step)
 
     def observe(self, version: Version) -> None:
         """Records a published version.
@@ -300,7 +289,7 @@ class LearnerCore:
         It ignores a version of an earlier term whose global step is past the start of the current
         term. That version was lost in a failover, and following it would copy the wrong fragments.
         """
-        if version.term >= self._term or version.global_step <= self._begun_at:
+        if version.term >= self.term or version.global_step <= self._begun_at:
             self.due.observe(version.global_step)
 
     def pull(self, pull: PullRequest, repeated: Stamp | None = None) -> AnswerPush | AnswerDecline:
@@ -310,7 +299,7 @@ class LearnerCore:
         trained since its counters were reset. The other reasons are STALE_TERM and
         UNKNOWN_FRAGMENT.
         """
-        if pull.term != self._term:
+        if pull.term != self.term:
             return AnswerDecline(pull=pull, reason=Reason.STALE_TERM)
         if pull.group != 0 or not 0 <= pull.fragment < self._num_fragments:
             return AnswerDecline(pull=pull, reason=Reason.UNKNOWN_FRAGMENT)
@@ -352,7 +341,7 @@ class LearnerCore:
 
     def count(self, num_tokens: int) -> None:
         """Counts one inner step and its tokens on all fragments."""
-        self._local_step += 1
+        self.local_step += 1
         self.counters.count(num_tokens)
 
     def applied(self, fragment: int, version: Version, pushed: Stamp | None = None) -> None:
@@ -397,7 +386,7 @@ class LearnerCore:
         """Returns the stamp for a copy made now."""
         base = self._versions[fragment]
         application = self._applications[fragment]
-        return Stamp(fragment, base, application, self._local_step, self.counters.totals)
+        return Stamp(fragment, base, application, self.local_step, self.counters.totals)
 
     def stamp_of_base(self, fragment: int) -> Stamp:
         """Returns a stamp for where a fragment's unpushed work begins, with the local step 0."""
@@ -426,7 +415,7 @@ class LearnerCore:
         data_places: LeasePlaces | None = None,
     ) -> None:
         """Queues this step's report, merged with any unsent one."""
-        step = self._local_step
+        step = self.local_step
         applied = self.known_global_steps
         newer = StepReport(step, 1, num_tokens, loss, step_s, overhead_s, applied, data_places)
         self._newest_report = newer

@@ -26,20 +26,12 @@ class Span:
     cooldown: int = 0
 
 
-def position_of(
-    progress: RunProgress, *, length: int = 0, round_steps: float = 1, ahead: float = 0
-) -> float:
-    """Returns the step of a schedule at a point of the run.
+def position_of(progress: RunProgress, *, round_steps: float) -> float:
+    """Returns the step of a schedule that makes ``round_steps`` steps per global step.
 
-    Args:
-        progress: the run's. For a schedule that begins with a branch, its part since then.
-        length: the steps to spread evenly over a run with an end. It replaces the other arguments.
-        round_steps: the schedule's steps per global step.
-        ahead: its steps since that global step, by the learner's own count.
+    For a schedule that begins with a branch, ``progress`` is the run's part since then.
     """
-    if length and progress.has_end:
-        return progress.step_of(length)
-    return progress.global_step * round_steps + ahead
+    return progress.global_step * round_steps
 
 
 def length_of_run(progress: RunProgress, round_steps: float, total_tokens: int) -> float:
@@ -47,11 +39,7 @@ def length_of_run(progress: RunProgress, round_steps: float, total_tokens: int) 
 
     With ``total_tokens`` it is an estimate, of which the position is the same share as the tokens.
     Learners that hold the same update get the same estimate, and so the same learning rate.
-
-    Args:
-        progress: as for `position_of`.
-        round_steps: likewise.
-        total_tokens: the run's setting, which is also the estimate until a round has committed.
+    Until a round has committed, the estimate is ``total_tokens``. See also `position_of`.
     """
     if not total_tokens:
         return progress.last_step * round_steps
@@ -98,7 +86,7 @@ class ScheduleClock:
             self._steps = 0
         ahead = min(self._steps * self._per_step, self._limit)
         self._steps += 1
-        return position_of(RunProgress(global_step), round_steps=self._round_steps, ahead=ahead)
+        return global_step * self._round_steps + ahead
 
 
 def stretched(progress: float, span: Span | None, run_length: float) -> float:

@@ -8,8 +8,8 @@ loops. The bytes stay on their ranks, in ``calls.held``, and ``number`` is their
 """
 
 import asyncio
-from collections.abc import Callable, Coroutine, Sequence
-from typing import Any, Final, NamedTuple
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Final, NamedTuple
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.stripes import MAX_STRIPED_SIBLINGS
@@ -26,7 +26,7 @@ from learner_client.sync.push_messages import RangePayload
 from learner_client.sync.routes import CHUNK_PATIENCE_S, PATIENCE_S, Routes
 from learner_client.sync.uplink import Upload
 from learner_client.transport.leaders import LeaderSearch
-from learner_client.transport.tasks import cancel, ends_within
+from learner_client.transport.tasks import guarded
 
 Search = Callable[[str], LeaderSearch]
 """Returns a search that knows only the given address, with this rank's credentials."""
@@ -107,7 +107,7 @@ class Connections:
         uploads = [
             routes.upload(push, part_payload(*x, shards), Upload(chunk_bytes)) for x in encoded
         ]
-        await self._while_reachable(member.caller, _all_of(uploads))
+        await self._while_reachable(member.caller, asyncio.gather(*uploads))
 
     async def fetch(
         self,
@@ -182,24 +182,18 @@ class Connections:
             await dialed.routes.aclose()
             await dialed.search.transport.aclose()
 
-    async def _while_reachable[T](self, caller: pb.WatchRequest, work: Coroutine[Any, Any, T]) -> T:
+    async def _while_reachable[T](self, caller: pb.WatchRequest, work: Awaitable[T]) -> T:
         """Awaits ``work`` and pings the leader meanwhile. A failed ping cancels it and raises."""
         if self.own_routes is not None:  # The learner notices the loss of its own connection.
             return await work
-        task = asyncio.create_task(work)
-        wait_s = _CHECK_AFTER_S
-        ping: asyncio.Task[None] | None = None
-        try:
-            while not await ends_within(task, wait_s):
-                ping = asyncio.create_task(self._ping(caller, CHUNK_PATIENCE_S))
-                either: list[asyncio.Task[Any]] = [task, ping]
-                await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
-                if not task.done():
-                    ping.result()  # Raises if the ping has failed.
-                wait_s = PATIENCE_S
-            return task.result()
-        finally:
-            await cancel(task, *([ping] if ping else []))
+
+        async def keep_pinging() -> None:
+            await asyncio.sleep(_CHECK_AFTER_S)
+            while True:
+                await self._ping(caller, CHUNK_PATIENCE_S)
+                await asyncio.sleep(PATIENCE_S)
+
+        return await guarded(work, keep_pinging())
 
     async def _ping(self, caller: pb.WatchRequest, limit_s: float) -> None:
         """Raises ``DilocoError`` unless the leader accepts this rank as a part of the learner."""
@@ -235,8 +229,3 @@ def part_payload(
         may_stripe=may_stripe,
         num_shards=len(shards) or 1,
     )
-
-
-async def _all_of(uploads: Sequence[Coroutine[Any, Any, None]]) -> None:
-    """Wraps ``gather`` in a coroutine, which ``create_task`` requires."""
-    await asyncio.gather(*uploads)

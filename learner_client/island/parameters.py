@@ -23,7 +23,7 @@ from learner_client.island.exchange import FragmentExchange
 from learner_client.island.frozen import IslandFrozen
 from learner_client.island.mover import FragmentMover
 from learner_client.island.rpc.calls import Calls
-from learner_client.island.rpc.frames import reaching_ranks
+from learner_client.island.rpc.frames import reaching_ranks, tensor_of
 from learner_client.island.rpc.ranks import Ranks
 from learner_client.island.rpc.star import ROOT_RANK
 from learner_client.island.saved_copies import IslandCopies
@@ -109,11 +109,11 @@ class IslandBuffers(ModuleBuffers):
         sizes = ranks.share(len(payload))  # An all-gather.
         with reaching_ranks():
             if payload:
-                dist.send(_as_tensor(payload), ROOT_RANK, ranks.group)
+                dist.send(tensor_of(payload), ROOT_RANK, ranks.group)
             for rank, num_bytes in enumerate(sizes if ranks.is_root else ()):
                 if num_bytes:
                     received = bytearray(num_bytes)
-                    dist.recv(_as_tensor(received), rank, ranks.group)
+                    dist.recv(tensor_of(received), rank, ranks.group)
                     copies |= safetensors.torch.load(bytes(received))
         return copies
 
@@ -122,15 +122,11 @@ class IslandBuffers(ModuleBuffers):
 
     def _broadcast_and_write(self, payload: bytearray) -> None:
         with reaching_ranks():
-            dist.broadcast(_as_tensor(payload), ROOT_RANK, self._ranks.group)
+            dist.broadcast(tensor_of(payload), ROOT_RANK, self._ranks.group)
         tensors = safetensors.torch.load(bytes(payload))
         only_on_other_ranks = self._owners.keys() - persistent_buffers(self.module).keys()
         # The payload also has the buffers of other pipeline stages.
         super().write({name: x for name, x in tensors.items() if name not in only_on_other_ranks})
-
-
-def _as_tensor(payload: bytearray) -> torch.Tensor:
-    return torch.frombuffer(payload, dtype=torch.uint8)
 
 
 class IslandParameters(DividedModel):

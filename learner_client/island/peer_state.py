@@ -20,15 +20,16 @@ A recovery, during which the training threads wait for the join:
 
 import functools
 import zlib
-from collections.abc import Callable, Collection, Mapping, Sequence
-from typing import Any, Protocol
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
 
 import torch
 
+from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from learner_client.checkpoint import resharding
 from learner_client.checkpoint.outline import Tensors
-from learner_client.checkpoint.registry import Errand
+from learner_client.checkpoint.registry import Errand, Registry
 from learner_client.checkpoint.resharding import Kind, Shape, TensorShard, Whole
 from learner_client.checkpoint.transfer import Incoming, OutgoingTensors
 from learner_client.compat.sharding_digest import digest_sharding
@@ -37,7 +38,7 @@ from learner_client.island.byte_streams import ByteStream, SpreadTensor
 from learner_client.island.parameters import IslandParameters
 from learner_client.island.rpc.calls import Calls
 from learner_client.island.rpc.ranks import Ranks
-from learner_client.island.state_kinds import whole_key
+from learner_client.island.state_kinds import StateKinds, whole_key
 from learner_client.island.state_transfer import StateTransfers
 from learner_client.model.boxes import Box, shape_of, volume
 from learner_client.model.group_values import GROUPS, rename_parameters
@@ -46,30 +47,18 @@ from learner_client.model.safetensors_io import NotedTensors, Spec, notes_of
 from learner_client.model.sharding import Holders, Sharding, sharding_of
 
 
-class RankOptimizer(Protocol):
-    """The optimizer state of this rank, as `IslandRegistry` describes it."""
+class PeerRegistry(Registry):
+    """Adds the orders of a donation and a recovery to the registry of each rank.
 
-    is_partitioned: bool
+    ``own`` are this rank's arguments of `Registry`.
+    """
 
-    def describe_inner(self) -> tuple[Tensors, dict[str, Kind]]: ...  # noqa: D102
-    def copy_inner(self, tensors: Tensors) -> Tensors: ...  # noqa: D102
-    def prepare_inner(self, state: Tensors) -> Callable[[], None]: ...  # noqa: D102
-    def select_optimized(self, names: Collection[str]) -> Collection[str]: ...  # noqa: D102
-    def check_not_empty(self, keys: Collection[str]) -> None: ...  # noqa: D102
-    def free(self, released: list[int]) -> None: ...  # noqa: D102
-    def on_each[T](self, work: Callable[[], T]) -> T: ...  # noqa: D102
-
-
-class PeerState:
-    """The orders of a donation and a recovery. Every rank has one."""
-
-    def __init__(
-        self, ranks: Ranks, calls: Calls, parameters: IslandParameters, own: RankOptimizer
-    ) -> None:
+    def __init__(self, ranks: Ranks, calls: Calls, parameters: IslandParameters, *own: Any) -> None:  # noqa: ANN401
+        super().__init__(*own)
         self._ranks = ranks
         self._rank = ranks.rank
+        self._world_size = ranks.world_size
         self._calls = calls
-        self._own = own
         self._transfers = StateTransfers(calls, parameters.carrier)
         self._whole_model = model = parameters.model
         self._own_shards = {
@@ -98,7 +87,7 @@ class PeerState:
         """Returns the receiver of a peer's state. The ranks allocate once its shapes are known."""
 
         def expect(specs: Sequence[Spec], handle: NotedTensors) -> None:
-            self._own.check_not_empty([name for name, _, _ in specs])
+            self._check_not_empty([name for name, _, _ in specs])
             rows = [(key, shape, _name_of(dtype)) for key, shape, dtype in specs]
             number = self._calls.held.number(self._calls.held.add(handle))
             with self._ranks.order(self._follow_allocate, number):
@@ -114,14 +103,44 @@ class PeerState:
 
     # -- on every rank ---------------------------------------------------------------------
 
+    def _free(self, released: list[int]) -> None:
+        """Frees the copies of the last checkpoint and the last donation."""
+        self.release()
+        self._calls.held.drop(released)
+
+    def _describe_inner(self) -> tuple[Tensors, dict[str, Kind]]:
+        """Returns this rank's optimizer state, and each tensor's shape, dtype and digest."""
+        inner = self._on_each(self._inner_tensors)
+        kinds = self._on_each(lambda: StateKinds(self._ranks, self._whole_model, inner))
+        return inner, kinds.compare()
+
+    def _on_each[T](self, work: Callable[[], T]) -> T:
+        """Runs ``work`` on every rank. If it fails on one, all raise. A collective.
+
+        An unexpected error becomes ``CHECKPOINT_FAILED``. So does ``UNAVAILABLE``, as from storage,
+        because the ranks would mistake that error for the loss of a rank.
+        """
+
+        def guarded() -> T:
+            try:
+                return work()
+            except Exception as error:
+                if isinstance(error, DilocoError) and error.reason is not Reason.UNAVAILABLE:
+                    raise
+                raise DilocoError(
+                    Reason.CHECKPOINT_FAILED, f"rank {self._rank}: {error}"
+                ) from error
+
+        return self._ranks.on_each(guarded)
+
     def _copy_for_peer(self, number: int, released: list[int]) -> dict[str, Any]:
         """Copies this rank's part of the optimizer's state, and returns the metadata for the peer.
 
         Replicas share the copying, so each element is copied on only one rank.
         """
         with self._calls.in_order():
-            self._own.free(released)
-            inner, kinds = self._own.describe_inner()
+            self._free(released)
+            inner, kinds = self._describe_inner()
             boxes = self._ranks.share_table(self._whole_model.boxes)
             whole_tensors = resharding.combine(
                 boxes, self._ranks.share_table(kinds), self._whole_name_and_shape
@@ -132,7 +151,7 @@ class PeerState:
                 for whole in assigned.values()
                 for key in whole.holders.boxes_of(self._rank)
             }
-            state = self._own.on_each(lambda: self._own.copy_inner(own))
+            state = self._on_each(lambda: self._copy_inner(own))
             # Wide dtypes come first, so that every tensor is aligned in the stream.
             order = sorted(assigned, key=lambda key: -getattr(torch, assigned[key].dtype).itemsize)
             self._hold_as_stream(number, {key: assigned[key] for key in order}, state)
@@ -179,7 +198,8 @@ class PeerState:
                     for key, shape in shapes.items()
                     if key not in holders or self._rank in holders[key]
                 }
-            optimized_names = self._own.select_optimized(self._own_shards)
+            optimizer = self._optimizer  # An unknown one may keep state for any parameter.
+            optimized_names = self._own_shards if optimizer is None else optimizer.local_names()
             shards = {name: x for name, x in self._own_shards.items() if name in optimized_names}
             # State for the model's other parameters is no error, because other ranks load it.
             return resharding.select(
@@ -197,12 +217,12 @@ class PeerState:
             return state
 
         with self._calls.in_order():
-            taken = self._own.on_each(select)
+            taken = self._on_each(select)
             takers = self._share_takers(taken)
             # A tensor that no rank loads still has its bytes in the stream.
             unheld = Holders(Sharding([]), [])
             wholes = {key: Whole(*x, takers.get(key, unheld)) for key, x in kinds.items()}
-            self._hold_as_stream(number, wholes, self._own.on_each(allocate))
+            self._hold_as_stream(number, wholes, self._on_each(allocate))
 
     def _share_takers(self, taken: Mapping[str, tuple[str, Box]]) -> dict[str, Holders]:
         """Returns which ranks load which boxes of each of the peer's tensors. A collective.
@@ -236,15 +256,15 @@ class PeerState:
             ]
             for rank in range(self._ranks.world_size)
         )
-        return digest_sharding(shards_by_rank, is_partitioned=self._own.is_partitioned)
+        return digest_sharding(shards_by_rank, is_partitioned=self.is_partitioned)
 
     def _restore_from_peer(self, number: int) -> None:
         """Loads the shards that the stream ``number`` has received into this rank's optimizer."""
         with self._calls.in_order():
             state = self._calls.held.shares.pop(number).local
             # All ranks validate first, so that either all restore or none does.
-            restore = self._own.on_each(lambda: self._own.prepare_inner(state))
-            self._own.on_each(restore)
+            restore = self._on_each(lambda: self._prepared(state))
+            self._on_each(restore)
 
     def _hold_as_stream(self, number: int, wholes: Mapping[str, Whole], own: Tensors) -> None:
         """Keeps this rank's shards ``own`` of whole tensors, for jobs to read or fill as bytes."""

@@ -1,8 +1,8 @@
-"""Saves and restores the checkpoints of an island. `peer_state` serves its peers.
+"""Saves and restores the checkpoints of an island. Its base class serves its peers.
 
 Rank 0's learner calls the methods of `Registry`, on its training thread. Each sends an *order*, so
 that all training threads run the same private method, which may therefore use collectives. Work
-that can fail on one rank runs in `on_each`, so that all ranks raise and none is left waiting.
+that can fail on one rank runs in `_on_each`, so that all ranks raise and none is left waiting.
 
 Saving a checkpoint:
 
@@ -36,14 +36,12 @@ import torch
 from torch import Tensor
 
 from decoupled_diloco import machine
-from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.threads import thread_pool
-from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.values.urls import path_or_url
 from learner_client.checkpoint.checksums import digest_of_values, digests_of
 from learner_client.checkpoint.locations import Location
 from learner_client.checkpoint.memory import CopyNeed
-from learner_client.checkpoint.outline import Tensors, json_tensor
+from learner_client.checkpoint.outline import json_tensor
 from learner_client.checkpoint.periodic import write_checkpoint
 from learner_client.checkpoint.rank_files import (
     Index,
@@ -52,49 +50,33 @@ from learner_client.checkpoint.rank_files import (
     rank_file,
     remove_leftovers,
 )
-from learner_client.checkpoint.registry import Errand, Extent, Registry
-from learner_client.checkpoint.resharding import Kind
+from learner_client.checkpoint.registry import Extent
 from learner_client.checkpoint.training_state import COPY_MARK, INDEX, OBJECT_MARK, TrainingState
-from learner_client.checkpoint.transfer import Incoming, OutgoingTensors
 from learner_client.core.progress import ProgressMeter, note_progress
 from learner_client.island.parameters import IslandParameters
-from learner_client.island.peer_state import PeerState
+from learner_client.island.peer_state import PeerRegistry
 from learner_client.island.rpc.calls import Calls
 from learner_client.island.rpc.ranks import Ranks
 from learner_client.island.saved_copies import CopyNumbers, IslandCopies
-from learner_client.island.state_kinds import StateKinds
 from learner_client.model.boxes import Box
 from learner_client.model.handles import Published
 from learner_client.model.placed import PlacedModel
-from learner_client.model.safetensors_io import NotedTensors, notes_of
+from learner_client.model.safetensors_io import notes_of
 from learner_client.model.views import box_of
 
 _PROGRESS_EVERY_S: Final = 0.2
 
 
-class IslandRegistry(Registry):
-    """Presents the states of all ranks to rank 0's learner. Creating it is a collective.
-
-    Args:
-        ranks: the island's ranks.
-        calls: their background channel.
-        parameters: describes which rank holds which shard.
-        *own: this rank's arguments of `Registry`.
-    """
+class IslandRegistry(PeerRegistry):
+    """Presents the states of all ranks to rank 0's learner. Creating it is a collective."""
 
     def __init__(self, ranks: Ranks, calls: Calls, parameters: IslandParameters, *own: Any) -> None:  # noqa: ANN401
-        super().__init__(*own)
-        self._ranks = ranks
+        super().__init__(ranks, calls, parameters, *own)
         self._background_ranks = ranks.for_another_thread()
-        self._rank = ranks.rank
-        self._world_size = ranks.world_size
         # One thread, so that the ranks use `_background_ranks` in the same order.
         self._pool = thread_pool(1, "island-checkpoint")
-        self._calls = calls
-        self._peers = PeerState(ranks, calls, parameters, self)
         self.saved_copies: IslandCopies = parameters.saved_copies
-        self._whole_model = model = parameters.model
-        self._always_merged = {x.name for x in model.tensors}
+        self._always_merged = {x.name for x in parameters.model.tensors}
         self._exchange = parameters.exchange
         ranks.orders.add(self._measure, self._save, self._follow_load, self._repair)
 
@@ -143,23 +125,6 @@ class IslandRegistry(Registry):
         with self._ranks.order(self._follow_load, str(path), extent):
             self._load(str(path), extent, index, main)
 
-    @property
-    def max_lanes(self) -> int:
-        """See `PeerState`."""
-        return self._peers.max_lanes
-
-    def outgoing(self, donate: pb.Donate) -> OutgoingTensors:
-        """See `PeerState`."""
-        return self._peers.outgoing(donate)
-
-    def incoming(self, header: pb.RecoverHeader, max_bytes: int, errand: Errand) -> Incoming:
-        """See `PeerState`."""
-        return self._peers.incoming(header, max_bytes, errand)
-
-    def take(self, received: NotedTensors) -> None:
-        """See `PeerState`."""
-        self._peers.take(received)
-
     def repair(self) -> None:
         """Has all ranks reset the parts of their optimizer's state that are not finite."""
         self._ranks.run(self._repair)
@@ -205,14 +170,14 @@ class IslandRegistry(Registry):
         All ranks but rank 0 write their files in a thread, and delete their older files, except the
         files of the checkpoint ``keep``.
         """
-        self.free(released)
+        self._free(released)
         object_weights, extra = self.objects.capture()
-        changed_frozen, _ = self._ranks.share_distinct(sorted(self.on_each(self._changed_frozen)))
+        changed_frozen, _ = self._ranks.share_distinct(sorted(self._on_each(self._changed_frozen)))
         # Frozen parameters are saved too if the script has changed them on any rank.
         merged = self._always_merged.union(frozen, *changed_frozen)
-        live = self.on_each(lambda: self._tensors(merged) | object_weights)
-        boxes = self.on_each(lambda: self._boxes(live))
-        inner, kinds = self.describe_inner()
+        live = self._on_each(lambda: self._tensors(merged) | object_weights)
+        boxes = self._on_each(lambda: self._boxes(live))
+        inner, kinds = self._describe_inner()
         buffers = {k: x for k, x in live.items() if _is_buffer(k, x)}
         all_weights = [x for name, x in live.items() if name not in buffers]
         saving_rank = self._first_equal_rank((boxes, kinds, notes_of(inner)), all_weights)
@@ -220,7 +185,7 @@ class IslandRegistry(Registry):
             live = buffers  # Buffers, such as BatchNorm's statistics, differ even between replicas.
             inner = {}
             kinds = {}
-        state = self.on_each(lambda: self._copy(live, inner, extra))
+        state = self._on_each(lambda: self._copy(live, inner, extra))
         state = replace(state, learner=self.saved_copies.own_ranges(published))
         index = Index(
             token=checkpoint_id,
@@ -248,7 +213,7 @@ class IslandRegistry(Registry):
         """
         signature = digest_of_values(socket.gethostname(), description)
         has_twin = self._ranks.share(signature).count(signature) > 1
-        weight_digests = self.on_each(lambda: digests_of(weights if has_twin else []))
+        weight_digests = self._on_each(lambda: digests_of(weights if has_twin else []))
         signature = digest_of_values(signature, weight_digests)
         return self._ranks.share(signature).index(signature)
 
@@ -273,8 +238,8 @@ class IslandRegistry(Registry):
             # The script's own sharding, such as ZeRO 3, may have gathered copies to drop.
             self._model.before_write(self._model.blocks)
         # All ranks validate first, so that either all restore or none does.
-        restore = self.on_each(read)
-        self.on_each(restore)
+        restore = self._on_each(read)
+        self._on_each(restore)
         if extent != "published":
             # A rank may hold copies of weights that another rank trains and has just restored.
             self._exchange.refresh()
@@ -305,9 +270,7 @@ class IslandRegistry(Registry):
             sharing.result()
 
     def _repair(self) -> None:
-        self.on_each(super().repair)
-
-    # -- on every rank, also for `PeerState` -----------------------------------------------
+        self._on_each(super().repair)
 
     def _box_of(self, name: str, tensor: Tensor) -> Box:
         return box_of(name, tensor)
@@ -315,44 +278,6 @@ class IslandRegistry(Registry):
     def _first_name(self, name: str) -> str:
         """Returns a parameter's name in the whole model, which is the first of its tied names."""
         return self._whole_model.name_of(name)
-
-    def prepare_inner(self, state: Tensors) -> Callable[[], None]:
-        """Checks this rank's optimizer state, and returns the function that restores it."""
-        return self._prepared(state)
-
-    def select_optimized(self, names: Collection[str]) -> Collection[str]:
-        """Returns the parameters whose state this rank keeps; all ``names`` if that is unknown."""
-        return names if self._optimizer is None else self._optimizer.local_names()
-
-    def free(self, released: list[int]) -> None:
-        """Frees the copies of the last checkpoint and the last donation."""
-        self.release()
-        self._calls.held.drop(released)
-
-    def describe_inner(self) -> tuple[Tensors, dict[str, Kind]]:
-        """Returns this rank's optimizer state, and each tensor's shape, dtype and digest."""
-        inner = self.on_each(self._inner_tensors)
-        kinds = self.on_each(lambda: StateKinds(self._ranks, self._whole_model, inner))
-        return inner, kinds.compare()
-
-    def on_each[T](self, work: Callable[[], T]) -> T:
-        """Runs ``work`` on every rank. If it fails on one, all raise. A collective.
-
-        An unexpected error becomes ``CHECKPOINT_FAILED``. So does ``UNAVAILABLE``, as from storage,
-        because the ranks would mistake that error for the loss of a rank.
-        """
-
-        def guarded() -> T:
-            try:
-                return work()
-            except Exception as error:
-                if isinstance(error, DilocoError) and error.reason is not Reason.UNAVAILABLE:
-                    raise
-                raise DilocoError(
-                    Reason.CHECKPOINT_FAILED, f"rank {self._rank}: {error}"
-                ) from error
-
-        return self._ranks.on_each(guarded)
 
 
 def _is_buffer(name: str, tensor: Tensor) -> bool:

@@ -4,7 +4,7 @@ The state's whole tensors, end to end, form one sequence of bytes, which is cut 
 Between two islands, the windows travel from rank to rank in lanes. With any other peer, they
 pass through rank 0 and form the payload that a single process would send.
 
-`_WindowJobs` runs on background threads of all ranks, and everything else on rank 0. There, a
+The three jobs run on background threads of all ranks, and everything else on rank 0. There, a
 `NotedTensors` is only the state's handle: the ranks keep their tensors for as long as it exists,
 and know them by ``held.number(handle)``.
 """
@@ -44,13 +44,16 @@ Expect = Callable[[Sequence[Spec], NotedTensors], None]
 """Makes the ranks allocate a state. The second argument has its notes, and becomes its handle."""
 
 
-class _WindowJobs:
-    """One rank's jobs on the windows of a state, which is a `ByteStream` in ``calls.held``."""
+class StateTransfers:
+    """Chooses how a state travels to or from a peer. Every rank must create it."""
 
-    def __init__(self, calls: Calls) -> None:
+    def __init__(self, calls: Calls, carrier: IslandCarrier) -> None:
         self.calls = calls
+        self.carrier = carrier
         self._shares = calls.held.shares
         calls.jobs.add(self.read, self.keep, self.write)
+
+    # -- jobs on a state, which is a `ByteStream` in ``calls.held`` ------------------------
 
     def read(self, call: Call, state: int, windows: Windows) -> Bulk:
         """Returns this rank's window."""
@@ -68,31 +71,23 @@ class _WindowJobs:
         data = torch.from_numpy(np.frombuffer(payloads[0] if payloads else bytearray(), np.uint8))
         self._shares[state].write(call, windows, data)
 
-
-class StateTransfers:
-    """Chooses how a state travels to or from a peer. Every rank must create it."""
-
-    def __init__(self, calls: Calls, carrier: IslandCarrier) -> None:
-        self._calls = calls
-        self._carrier = carrier
-        self._jobs = _WindowJobs(calls)
+    # -- on rank 0 -------------------------------------------------------------------------
 
     @property
     def max_lanes(self) -> int:
         """The ranks that can send or receive windows now; 0 if only rank 0 can."""
-        return self._calls.world_size if self._carrier.are_connected else 0
+        return self.calls.world_size if self.carrier.are_connected else 0
 
     def outgoing(self, state: NotedTensors, donate: pb.Donate) -> OutgoingTensors:
-        """Returns the transfer of a captured state. For rank 0."""
-        both_have_lanes = self.max_lanes > 0 and donate.max_lanes > 0
-        if both_have_lanes:
-            return _OutgoingLanes(self._jobs, self._carrier, state, donate)
-        return _OutgoingWindows(self._jobs, state)
+        """Returns the transfer of a captured state."""
+        if self.max_lanes and donate.max_lanes:
+            return _OutgoingLanes(self, state, donate)
+        return _OutgoingWindows(self, state)
 
     def incoming(self, header: pb.RecoverHeader, max_bytes: int, expect: Expect) -> Incoming:
-        """Returns the receiver of a peer's state. For rank 0. It raises as `IncomingTensors`."""
+        """Returns the receiver of a peer's state. It raises as `IncomingTensors`."""
         if header.HasField("lanes"):
-            return _IncomingLanes(self._jobs, self._carrier, header.lanes, max_bytes, expect)
+            return _IncomingLanes(self, header.lanes, max_bytes, expect)
         return IncomingTensors(header.encoding, max_bytes, partial(self._generate_buffers, expect))
 
     def _generate_buffers(
@@ -100,13 +95,13 @@ class StateTransfers:
     ) -> Iterator[npt.NDArray[np.uint8]]:
         """Yields rank 0's windows to be filled, and passes each on when it is full."""
         expect(specs, state)
-        num_bytes = _stream_of(self._calls, state).starts[-1]
+        num_bytes = _stream_of(self.calls, state).starts[-1]
         for [window] in window_sets(num_bytes, num_lanes=1, window_bytes=WINDOW_BYTES):
             buffer = host_vector(len(window), torch.uint8)
             yield buffer.numpy()
-            number = self._calls.held.number(state)
+            number = self.calls.held.number(state)
             data = {ROOT_RANK: [bytes_of(buffer)]}
-            self._calls.scatter(data, self._jobs.write, number, _by_rank([window]))
+            self.calls.scatter(data, self.write, number, _by_rank([window]))
 
 
 def _stream_of(calls: Calls, state: NotedTensors) -> ByteStream:
@@ -132,7 +127,7 @@ class _OutgoingWindows(OutgoingTensors):
     The ranks keep their copies until the end, because the digest takes a pass of its own.
     """
 
-    def __init__(self, jobs: _WindowJobs, state: NotedTensors) -> None:
+    def __init__(self, jobs: StateTransfers, state: NotedTensors) -> None:
         self._jobs = jobs
         self._calls = jobs.calls
         self._state: NotedTensors | None = state
@@ -166,13 +161,10 @@ class _OutgoingWindows(OutgoingTensors):
 class _OutgoingLanes(LaneSender):
     """Writes the main stream on rank 0, and has each rank send its own windows."""
 
-    def __init__(
-        self, jobs: _WindowJobs, carrier: IslandCarrier, state: NotedTensors, donate: pb.Donate
-    ) -> None:
+    def __init__(self, jobs: StateTransfers, state: NotedTensors, donate: pb.Donate) -> None:
         super().__init__(donate, jobs.calls.world_size, WINDOW_BYTES)
         self._jobs = jobs
         self._calls = jobs.calls
-        self._carrier = carrier
         self._state: NotedTensors | None = state
         self._loaded = Handle()
         self._set_header(*_describe(jobs.calls, state))
@@ -190,9 +182,9 @@ class _OutgoingLanes(LaneSender):
         loaded = self._loaded
         self._loaded = Handle()  # The ranks drop their windows once these are sent.
         number = self._calls.held.number(loaded)
-        send = self._carrier.connections.send_window
+        send = self._jobs.carrier.connections.send_window
         await self._calls.transfer_keeping(
-            loaded, send, self._carrier.member, self.lanes, _by_rank(windows), number
+            loaded, send, self._jobs.carrier.member, self.lanes, _by_rank(windows), number
         )
 
     def _gather_windows(self, windows: Windows, data: Handle) -> list[bytes]:
@@ -207,18 +199,12 @@ class _IncomingLanes(LaneReceiver):
     """Reads the main stream on rank 0, and has each rank receive its own windows."""
 
     def __init__(
-        self,
-        jobs: _WindowJobs,
-        carrier: IslandCarrier,
-        lanes: pb.Lanes,
-        max_bytes: int,
-        expect: Expect,
+        self, jobs: StateTransfers, lanes: pb.Lanes, max_bytes: int, expect: Expect
     ) -> None:
         super().__init__(lanes, jobs.calls.world_size)
         if self.num_bytes > max_bytes:
             raise oversized(self.num_bytes, max_bytes)
         self._calls = jobs.calls
-        self._carrier = carrier
         self._expect = expect
         self._jobs = jobs
         self._state: NotedTensors | None = None
@@ -238,9 +224,9 @@ class _IncomingLanes(LaneReceiver):
         by_rank = _by_rank(windows)
         received = self._calls.held.add(Handle())
         number = self._calls.held.number(received)
-        receive = self._carrier.connections.receive_window
+        receive = self._jobs.carrier.connections.receive_window
         await self._calls.transfer_keeping(
-            received, receive, self._carrier.member, self._lanes, by_rank, digests, number
+            received, receive, self._jobs.carrier.member, self._lanes, by_rank, digests, number
         )
         await runtime.offload(partial(self._write, by_rank, received))
 

@@ -62,7 +62,7 @@ class BufferGuard:
 def host_vector(num_elements: int, dtype: torch.dtype = torch.float32) -> torch.Tensor:
     """Returns an uninitialized vector on the CPU, whatever the default device is.
 
-    It is private, so a script must never get it; see `learner_client.model.forked_workers`.
+    It is private, so a script must never get it; see `_Process`.
     """
     if not num_elements:
         return torch.empty(0, dtype=dtype, device="cpu")

@@ -8,6 +8,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.layout import TensorSpec
+from decoupled_diloco.layout.parts import impossible
 from learner_client.model.devices import is_capturing
 from learner_client.model.views import whole_name
 
@@ -86,12 +87,12 @@ def check_not_capturing() -> None:
 def _check_whole(model: nn.Module) -> None:
     for module in model.modules():
         if isinstance(module, DistributedDataParallel) and module.process_group.size() > 1:
-            raise _impossible(f"updates would reach one rank of DistributedDataParallel; {_ISLAND}")
+            raise impossible(f"updates would reach one rank of DistributedDataParallel; {_ISLAND}")
     for name, parameter in model.named_parameters():
         if hasattr(parameter, "device_mesh"):  # a DTensor, whose module is slow to import
-            raise _impossible(f"parameter {name!r} is a DTensor; {_ISLAND}")
+            raise impossible(f"parameter {name!r} is a DTensor; {_ISLAND}")
         if nn.parameter.is_lazy(parameter):
-            raise _impossible(f"parameter {name!r} has no shape yet; run one forward pass first")
+            raise impossible(f"parameter {name!r} has no shape yet; run one forward pass first")
 
 
 def _check_ties(model: nn.Module) -> None:
@@ -100,11 +101,7 @@ def _check_ties(model: nn.Module) -> None:
         if parameter.requires_grad and parameter.numel() and parameter.data_ptr():
             first = names.setdefault((parameter.device, parameter.data_ptr()), name)
             if first != name:
-                raise _impossible(
+                raise impossible(
                     f"{first!r} and {name!r} are two parameters in the same memory, whose updates "
                     "would overwrite each other; tie them as one: b.weight = a.weight"
                 )
-
-
-def _impossible(message: str) -> UsageError:
-    return UsageError(Reason.LAYOUT_IMPOSSIBLE, message)

@@ -330,7 +330,8 @@ def copied(tensors: Mapping[str, torch.Tensor], *, is_private: bool = False) -> 
 
 def encode_state(state: Mapping[str, torch.Tensor]) -> Payload:
     """Encodes a captured state as one safetensors payload."""
-    return safetensors_io.encode(state)
+    tensors = safetensors_io.make_all_lazy(state)
+    return b"".join(safetensors_io.iter_file(tensors, safetensors_io.metadata_for(notes_of(state))))
 
 
 def decode_state(payload: Payload) -> dict[str, torch.Tensor]:
@@ -339,8 +340,10 @@ def decode_state(payload: Payload) -> dict[str, torch.Tensor]:
     Raises:
         DilocoError: ``CORRUPT`` if it is not valid safetensors.
     """
+    reader = safetensors_io.Reader(len(payload))
     try:
-        return safetensors_io.decode(payload)
+        reader.feed(payload)
+        return reader.finish()
     except ValueError as error:
         raise not_safetensors(len(payload), error) from None
 

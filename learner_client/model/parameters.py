@@ -2,7 +2,7 @@
 
 import contextlib
 import inspect
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from types import ModuleType
 from typing import Final, Literal, Protocol, runtime_checkable
 
@@ -12,6 +12,7 @@ from torch.optim import Optimizer
 
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.layout import Fragment, Layout, Piece, Role, TensorSpec
+from decoupled_diloco.layout.parts import impossible
 from decoupled_diloco.rpc.frozen import FrozenTensor
 from learner_client.model.buffer_pool import host_vector
 from learner_client.model.captures import HostCapture
@@ -31,7 +32,7 @@ from learner_client.model.frozen import (
     shares_frozen,
 )
 from learner_client.model.observers import WeightObserver
-from learner_client.model.regions import Region, Regions
+from learner_client.model.regions import Regions
 from learner_client.model.tensors import local_tensor
 from learner_client.model.transfers import Staged, Transfers
 from learner_client.model.views import whole_name
@@ -225,10 +226,8 @@ class ModuleParameters:
         """See ``Parameters``."""
         return self._tensors
 
-    def frozen_tensors(
-        self, whole: Callable[[str, torch.Tensor], torch.Tensor] = lambda _, tensor: tensor
-    ) -> tuple[FrozenTensor, ...]:
-        """See ``KnowsModel``; ``whole`` gathers a sharded parameter, given with its name."""
+    def frozen_tensors(self) -> tuple[FrozenTensor, ...]:
+        """See ``KnowsModel``."""
         return tuple(
             FrozenTensor(
                 name=name,
@@ -237,7 +236,7 @@ class ModuleParameters:
                 shared=(self.shares_frozen or name in self.resized) and name in self.specs,
             )
             for name, parameter in self.frozen.items()
-            if (digest := digest_of_weights(whole(name, parameter))) is not None
+            if (digest := digest_of_weights(parameter)) is not None
         )
 
     def check_step(self, layout: Layout) -> None:
@@ -265,12 +264,8 @@ class ModuleParameters:
         return regions.within([self.weights(name) for name, _ in regions.all])
 
     @contextlib.contextmanager
-    def overwriting(
-        self, fragment: int, regions: Regions | Sequence[Region]
-    ) -> Iterator[list[torch.Tensor]]:
+    def overwriting(self, fragment: int, regions: Regions) -> Iterator[list[torch.Tensor]]:
         """Yields `weights_in`, and propagates the block's writes to all their copies."""
-        if not isinstance(regions, Regions):
-            regions = Regions(regions, self.named)
         check_shapes(regions.names, self.named, self.specs)
         self.copies.refresh()
         master_dtypes = {}
@@ -405,11 +400,10 @@ def _spec(
     name: str, aliases: list[str], parameter: nn.Parameter, *, is_embedding: bool
 ) -> TensorSpec:
     if parameter.is_meta:
-        raise UsageError(
-            Reason.LAYOUT_IMPOSSIBLE,
+        raise impossible(
             f"parameter {name!r} is on the meta device and has no values; materialise the model "
             "before it is trained",
-            tensor=name,
+            name,
         )
     return TensorSpec(
         name=name,

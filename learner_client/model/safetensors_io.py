@@ -7,7 +7,6 @@ state that stops the learner's heartbeats for longer than their timeout.
 import contextlib
 import json
 import re
-import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache
@@ -149,23 +148,6 @@ def iter_slices(
         view = memoryview(part)
         for start in range(0, len(view), max_bytes):
             yield view[start : start + max_bytes]
-
-
-def encode(tensors: Mapping[str, torch.Tensor]) -> memoryview:
-    """Returns CPU tensors as one safetensors payload."""
-    slices = iter_slices(make_all_lazy(tensors), metadata_for(notes_of(tensors)), sys.maxsize)
-    return np.concatenate([np.frombuffer(x, np.uint8) for x in slices]).data
-
-
-def decode(payload: Payload) -> NotedTensors:
-    """Returns new tensors.
-
-    Raises:
-        ValueError: the payload is not valid safetensors.
-    """
-    reader = Reader(len(payload))
-    reader.feed(payload)
-    return reader.finish()
 
 
 class Reader:

@@ -32,6 +32,7 @@ from learner_client.sync import striped_watch
 from learner_client.sync.cut_reader import CutReader
 from learner_client.sync.updates import FRAGMENT_BROKEN, StagedUpdate, UpdateStager, apply_update
 from learner_client.transport.leaders import LeaderSearch
+from learner_client.transport.tasks import guarded
 
 _LOG = logging.getLogger(__name__)
 
@@ -207,23 +208,11 @@ class Observer:
         Raises:
             DilocoError: NOT_LEADING if the stream stalled and another synchronizer is the leader.
         """
-        loop = asyncio.get_running_loop()
-        reading = asyncio.ensure_future(read)
+        timeout_s = self._settings.lease_timeout_s
         # It looks for another leader when the count of chunks stalls. True means "connected".
-        probing = loop.create_task(
-            self._search.keep_watch(
-                self._settings.lease_timeout_s, lambda: (True, self._num_chunks)
-            )
+        return await guarded(
+            read, self._search.keep_watch(timeout_s, lambda: (True, self._num_chunks))
         )
-        try:
-            await asyncio.wait((reading, probing), return_when=asyncio.FIRST_COMPLETED)
-            if not reading.done():
-                probing.result()  # It ends only by raising.
-            return reading.result()
-        finally:
-            reading.cancel()
-            probing.cancel()
-            await asyncio.gather(reading, probing, return_exceptions=True)
 
     def _assemble_model(self, clock: Clock) -> Published:
         held = [self._held[index] for index in range(self._layout.num_fragments)]

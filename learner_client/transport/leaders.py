@@ -68,13 +68,8 @@ class SwitchingTransport:
             self._calls = self.open(self.address)
         return self._calls
 
-    async def switch(self, address: str, calls: Transport) -> None:
-        """Redirects future calls. Calls in flight end with ``UNAVAILABLE``.
-
-        Args:
-            address: the new address.
-            calls: an open transport to that address. This object takes ownership of it.
-        """
+    async def switch(self, address: str, calls: Transport | None) -> None:
+        """Redirects future calls to ``calls``, which it then owns. Others get ``UNAVAILABLE``."""
         left = self._calls
         self._calls = calls
         self.address = address
@@ -83,13 +78,7 @@ class SwitchingTransport:
 
     async def aclose(self) -> None:
         """See ``Transport``."""
-        left = self._calls
-        self._calls = None
-        if left is not None:
-            await left.aclose()
-
-
-# Follows synchronizers that are loading their stores, so that a join waits for them.
+        await self.switch(self.address, None)
 
 
 def number_in(error: DilocoError, key: str) -> int | None:

@@ -6,7 +6,7 @@ Rank 0 sends `commands`, which every rank executes:
 - A *call* runs in the background (`calls`). It is either a *job*, which computes, or a *transfer*,
   which waits for the synchronizer.
 
-Two rules keep the values of the `handle_table` valid. No call overtakes an earlier order, because
+Two rules keep the values of the `HandleTable` valid. No call overtakes an earlier order, because
 the order may create the value that the call reads. And rank 0 keeps a value's handle until all
 ranks have answered the call, because they free the value once the handle is gone.
 

@@ -59,6 +59,7 @@ class Ranks:
         timeout_s: seconds to wait for another rank.
         group: carries the commands' tensors.
         orders: the methods that `run` and `order` may name.
+        are_listening: whether rank 0 may call `order` now.
     """
 
     def __init__(self, timeout_s: float) -> None:
@@ -78,17 +79,12 @@ class Ranks:
         self.orders.add(_keep_waiting)
         # While the learner joins a run, its background thread sends orders too.
         self._lock = threading.Lock()
-        self._are_listening = False
+        self.are_listening = False
 
     @property
     def is_root(self) -> bool:
         """Whether this is rank 0, which connects to the synchronizer."""
         return self.rank == ROOT_RANK
-
-    @property
-    def are_listening(self) -> bool:
-        """Whether rank 0 may call `order` now."""
-        return self._are_listening
 
     def new_group(self) -> dist.ProcessGroup:
         """Returns another gloo group of all ranks. A collective."""
@@ -208,7 +204,7 @@ class Ranks:
         """
         if not self.is_root:
             return cast(T, self._follow_orders())
-        self._are_listening = True
+        self.are_listening = True
         try:
             with self._sending_keep_alives() if may_wait else contextlib.nullcontext():
                 result = work()
@@ -217,11 +213,11 @@ class Ranks:
                 contextlib.suppress(DilocoError),
                 self._sending(Request(_RAISE, {"error": encode_error(error, self.rank)})),
             ):
-                self._are_listening = False
+                self.are_listening = False
             raise
         # Clear the flag under the lock, so that no other thread's order can follow the result.
         with self._sending(Request(_RETURN, {"result": result})):
-            self._are_listening = False
+            self.are_listening = False
         return result
 
     def run[**P, T](self, handler: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
@@ -243,7 +239,7 @@ class Ranks:
     def _sending(self, request: Request) -> Iterator[None]:
         """Sends an order, and keeps other threads from sending one until the block has ended."""
         with self._lock:
-            if not self._are_listening:
+            if not self.are_listening:
                 raise DilocoError(Reason.UNAVAILABLE, "the ranks are out of step; restart them")
             try:
                 with reaching_ranks():
@@ -251,7 +247,7 @@ class Ranks:
                 yield
             except BaseException as error:
                 if not isinstance(error, DilocoError) or error.reason is Reason.UNAVAILABLE:
-                    self._are_listening = False  # The other ranks are stuck inside the command.
+                    self.are_listening = False  # The other ranks are stuck inside the command.
                 raise
 
     def _follow_orders(self) -> object:

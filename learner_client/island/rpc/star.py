@@ -5,7 +5,6 @@ messages per rank and round. Tensors still travel over gloo.
 """
 
 import contextlib
-import fcntl
 import os
 import secrets
 import selectors
@@ -13,8 +12,9 @@ import socket
 import time
 import weakref
 from collections.abc import Callable, Iterator
-from pathlib import Path
 from typing import Any, Final
+
+import psutil
 
 from learner_client.island.rpc.frames import LENGTH_BYTES, frame_of, size_of, value_of
 
@@ -23,7 +23,6 @@ ROOT_RANK: Final = 0
 _TOKEN_BYTES: Final = 16
 _RANK_BYTES: Final = 4
 _HELLO_S: Final = 10.0
-_SIOCGIFADDR: Final = 0x8915
 
 
 class Star:
@@ -142,10 +141,7 @@ def _listen() -> socket.socket:
 
 def _address_of(interface: str) -> str:
     """Returns an interface's IPv4 address, or else an IPv6 address that is not link-local."""
-    with contextlib.suppress(OSError), socket.socket() as probe:
-        answer = fcntl.ioctl(probe, _SIOCGIFADDR, interface.encode().ljust(64, b"\0"))
-        return socket.inet_ntoa(answer[20:24])  # sin_addr in struct ifreq; see netdevice(7)
-    for address, *_, name in map(str.split, Path("/proc/net/if_inet6").read_text().splitlines()):
-        if name == interface and not address.startswith("fe80"):
-            return socket.inet_ntop(socket.AF_INET6, bytes.fromhex(address))
+    for family, address, *_ in psutil.net_if_addrs().get(interface, ()):  # IPv4 comes first.
+        if family in (socket.AF_INET, socket.AF_INET6) and not address.startswith("fe80"):
+            return str(address)
     raise OSError(f"{interface} has no address")

@@ -13,6 +13,7 @@ from learner_client.checkpoint.training_state import (
 )
 from learner_client.data.order import epoch_order
 from learner_client.model import safetensors_io
+from learner_client.model.inner_state import decode_state, encode_state
 from learner_client.model.module_buffers import ModuleBuffers, _is_known
 from tests.support.learner.learner_kit import (
     NAME,
@@ -74,7 +75,7 @@ def test_a_training_state_is_saved_and_restored_under_another_default_device(tmp
         state.restore(other, OptimizerState(other, optimizers[1]), resumed)
         with resumed:
             assert (resumed.local_step, state.data) == (1, {"at": 3})
-        moved = safetensors_io.decode(safetensors_io.encode({"x": flat(model)}))
+        moved = decode_state(encode_state({"x": flat(model)}))
         buffers, unshared = ModuleBuffers(nn.BatchNorm1d(2, device="cpu")).read()
     assert torch.equal(moved["x"], flat(other))
     assert (len(buffers), unshared) == (3, [])

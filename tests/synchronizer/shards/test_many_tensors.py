@@ -11,6 +11,7 @@ from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.rpc import tensor_lists
 from learner_client import load_published
 from learner_client.model import safetensors_io
+from learner_client.model.inner_state import encode_state
 from synchronizer_server.shards import description
 from tests.support.synchronizer.shard_kit import running, settings_for
 
@@ -41,5 +42,5 @@ async def test_packed_lists_reach_leader_shards_and_export(tmp_path, monkeypatch
 def test_a_header_that_no_reader_accepts_is_not_written(monkeypatch):
     monkeypatch.setattr(safetensors_io, "_MAX_HEADER_BYTES", 1000)
     with pytest.raises(UsageError, match="1,000") as caught:
-        safetensors_io.encode(experts(50).state_dict())
+        encode_state(experts(50).state_dict())
     assert caught.value.reason is Reason.CONFIG_INVALID
