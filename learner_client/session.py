@@ -74,7 +74,6 @@ class Session:
     """Connects parameters to a run. A ``Learner`` has one, and an ``Island`` has one on rank 0.
 
     Args:
-        options: the resolved arguments.
         parameters: the weights, of all ranks in an island.
         registry: the state to save, of all ranks in an island. None if the optimizer is unknown.
         meter: the loop's overhead, for metrics.
@@ -83,10 +82,7 @@ class Session:
         tokens_per_step: see `Identity`.
 
     Attributes:
-        exchange: shared with the background thread.
-        data: the leased samples.
         states: saves and restores the training state.
-        metrics: the Prometheus collector.
         module: the model, or rank 0's part of it; None for other ``Parameters``.
         frozen: the frozen parameters, as they were at the join.
 

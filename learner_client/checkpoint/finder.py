@@ -70,9 +70,7 @@ class Finder:
     """Knows where one learner's files are. Its methods block on the storage.
 
     Args:
-        learner_id: the learner's id.
         checkpoints: the folder of the learner's own checkpoint.
-        resume_from: the setting of that name.
 
     Attributes:
         failures: why each checkpoint that was found could not be used.

@@ -33,7 +33,6 @@ class PeriodicWriter:
     """Keeps one learner's newest checkpoint, and replaces it atomically. It never raises.
 
     Args:
-        path: the file.
         capture: copies the state. Its arguments are ``path`` and `checkpoint_id`.
         every_s: seconds between two checkpoints.
         warn: receives the cause when checkpoints start to fail, and an empty text once they are

@@ -127,8 +127,6 @@ class ShardReader:
 
     Args:
         path: the main file.
-        index: its index.
-        rank: the reading rank.
         main: the contents of the main file, if this rank has read it.
         names: the names of this rank's tensors, which the checkpoint may store with a prefix.
 

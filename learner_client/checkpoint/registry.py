@@ -88,7 +88,6 @@ class Registry:
 
     Args:
         model: the model without its wrappers; None if it is no module, and so cannot be saved.
-        inner_state: its optimizer's state.
         stateful: as for ``Learner``.
         position: the position of ``batches``.
         weight_copies: as for ``Learner``.
@@ -206,10 +205,7 @@ class Registry:
     def restore(self, main: TrainingState, path: Location, extent: Extent) -> None:
         """Restores the model and optimizer from a checkpoint of any number of ranks.
 
-        Args:
-            main: the contents of the checkpoint's main file.
-            path: that file.
-            extent: what to restore. `finish_restore` loads the objects and generators later.
+        ``main`` is the main file at ``path``. `finish_restore` loads the objects and generators.
 
         Raises:
             DilocoError: the checkpoint is incomplete or does not fit. Nothing is changed then.

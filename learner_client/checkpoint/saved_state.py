@@ -38,8 +38,6 @@ class ResumePoint:
     """The counters and versions with which a learner resumes.
 
     Attributes:
-        fingerprint: fingerprint of the layout.
-        local_step: local step.
         counters: steps and tokens, and where each fragment's counters start.
         published: version and published copy (fp32, CPU) applied last, by fragment. An island has
             only the versions here, because its ranks save their own ranges; see `SavedCopies`.

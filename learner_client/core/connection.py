@@ -63,7 +63,6 @@ class Change:
     """A change in a learner's state or connectivity, passed to ``on_change``.
 
     Attributes:
-        state: the new state.
         online: whether the synchronizer is reachable.
         reason: a stable code for the cause, or empty.
         detail: a human-readable explanation of ``reason``.

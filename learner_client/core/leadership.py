@@ -25,7 +25,6 @@ class Answer:
     """A synchronizer's response to a leader probe.
 
     Attributes:
-        address: the address that was probed.
         leads: True if it claims to be the leader.
         follows: True if it denies being the leader. Both flags are False if it did not respond.
         term: the term of its claim, or else the highest term that it has seen, or 0.

@@ -143,7 +143,6 @@ class Stamp:
     """Identifies the moment at which a fragment was copied.
 
     Attributes:
-        fragment: its index.
         base: the version applied at that moment, which is the base of the outer gradient.
         application: the number of updates applied to the fragment until then.
         local_step: local step at which it was copied.
@@ -162,10 +161,7 @@ class PullRequest:
     """The synchronizer's request for a fragment's outer gradient.
 
     Attributes:
-        term: term of the round.
         group: group that owns the fragment.
-        global_step: global step of the round.
-        fragment: the fragment asked for.
         codec: the synchronizer's choice, if the run's codec is ``auto``.
         skips_zstd: whether the link is so fast that compression would only slow the push.
         max_parts: the most parts in which an island may send one range.
@@ -187,8 +183,6 @@ class AnswerPush:
     """The decision to answer a pull by pushing a copy.
 
     Attributes:
-        pull: the request.
-        stamp: the copy to push.
         counters: the steps and tokens to report with the push.
         num_missed: the fragment's rounds that the oldest of these steps has missed.
     """
@@ -201,12 +195,7 @@ class AnswerPush:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AnswerDecline:
-    """The decision to decline a pull.
-
-    Attributes:
-        pull: the request.
-        reason: the reason code.
-    """
+    """The decision to decline a pull."""
 
     pull: PullRequest
     reason: Reason

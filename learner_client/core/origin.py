@@ -8,7 +8,6 @@ class Origin:
     """The identity and history of a run. All of it is empty if the leader reports none.
 
     Attributes:
-        run_uid: the run's unique id.
         restored_snapshot: name of the snapshot that was restored last, if any.
         restored_term: the term that began with that restore.
     """

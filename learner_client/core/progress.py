@@ -73,7 +73,6 @@ class Watchdog:
     """Detects that a meter stands still. It notices an advance only when it is polled.
 
     Args:
-        meter: the work's progress.
         limit_s: seconds allowed without an advance.
         clock: returns monotonic seconds.
     """

@@ -17,7 +17,6 @@ class Span:
 
     Attributes:
         length: the step at which the final rate is reached.
-        warmup: length of the warm-up.
         cooldown: length of a final decay that follows a constant phase.
     """
 

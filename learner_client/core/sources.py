@@ -75,7 +75,6 @@ class Offer:
     """What is known of a source. The defaults assume the best until it has been read.
 
     Attributes:
-        source: the source.
         num_steps: the optimizer's own count of its steps.
         num_global_steps: the global steps over which the state was trained since it was fresh.
         age_syncs: the syncs since it was saved; infinite until the join shows them.
@@ -102,12 +101,7 @@ class Choice(NamedTuple):
 
 
 def best_source(offers: Iterable[Offer], recover: str) -> Choice:
-    """Ranks the sources. A learner asks again whenever it learns more, or a source fails.
-
-    Args:
-        offers: the sources that may have a state.
-        recover: ``peer``, ``checkpoint`` or ``params``.
-    """
+    """Ranks the sources. A learner asks again whenever it learns more, or a source fails."""
     found = {offer.source: offer for offer in offers}
     if recover == "params":
         found = {

@@ -60,7 +60,6 @@ class Block(NamedTuple):
     Attributes:
         name: the holder's name for the tensor.
         region: the index into its local tensor.
-        shape: the shape.
         strides: the strides in the range, in elements.
         offset: the position of the first element in the range.
     """

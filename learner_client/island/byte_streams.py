@@ -44,13 +44,10 @@ class ByteStream:
     """One rank's view of the sequence. All ranks must make the same calls, within one job.
 
     Args:
-        calls: the island's background channel.
         tensors: the same on all ranks, in order.
         local: this rank's shards, by its names for them. They must be contiguous to be written.
 
     Attributes:
-        tensors: as given.
-        local: as given.
         starts: the position of each tensor, and then the length of the sequence.
     """
 

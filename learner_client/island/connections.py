@@ -67,9 +67,7 @@ class Connections:
     longer reach the leader, so that rank 0 can take over.
 
     Args:
-        calls: the island's background channel.
         exchange: knows this rank's parts.
-        search: see `Search`.
 
     Attributes:
         own_routes: on rank 0, the routes of its learner.

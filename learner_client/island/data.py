@@ -57,7 +57,6 @@ class IslandData:
     """The type of ``Island.data``. All ranks must call its methods, on the training thread.
 
     Args:
-        ranks: the island's ranks.
         batch_groups: the ranks that share each batch, and so get the same samples.
         leased: returns the learner's leased data. Only rank 0 calls it.
         on_end: a collective that is called when the data has ended.

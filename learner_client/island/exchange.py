@@ -102,11 +102,6 @@ class _OnHost(NamedTuple):
 class FragmentExchange:
     """One rank's part in moving fragments. Values are named by their numbers in ``calls.held``.
 
-    Args:
-        calls: the island's background channel.
-        own: this rank's parameters.
-        model: says which rank holds what.
-
     Attributes:
         is_trained: see `ModuleParameters`.
         pieces: the pieces of each fragment that `plan` has described.

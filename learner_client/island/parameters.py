@@ -136,8 +136,6 @@ class IslandParameters(DividedModel):
     kind and size can share a run with single-process learners. It implements ``KnowsModel``.
 
     Args:
-        ranks: the island's ranks.
-        calls: their background channel.
         model: this rank's module, without DDP's wrapper.
         embedding_names: as for ``Island``.
         tied_weights: as for ``Island``.
@@ -146,9 +144,6 @@ class IslandParameters(DividedModel):
         **options: passed to ``ModuleParameters``.
 
     Attributes:
-        model: the whole model.
-        ranks: as given.
-        own: this rank's parameters.
         exchange: moves this rank's blocks.
         carrier: encodes and updates the fragments on all ranks.
         saved_copies: saves the published copies in checkpoints, and loads them.

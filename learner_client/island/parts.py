@@ -20,7 +20,6 @@ class Part(NamedTuple):
     """The elements of a fragment that one rank owns and one shard holds.
 
     Attributes:
-        rank: the rank.
         elements: the elements, and the shard; 0 without shards.
         number: its index among the parts of that shard's range.
         siblings: the number of those parts, including itself.

@@ -89,7 +89,6 @@ class ReplicaCheck:
     Creating it is a collective. It leaves out what DTensor or DDP keeps equal.
 
     Args:
-        parameters: the island's parameters.
         parts: this rank's modules, with their wrappers.
         warn: called with a warning if PyTorch lacks a private name that the check needs.
     """

@@ -26,11 +26,6 @@ class StateKinds:
 
     The ranks that hold the same boxes form a *group*. They compare one digest of all that they have
     in common. Only if those digests disagree does the group describe each tensor by its own digest.
-
-    Args:
-        ranks: the island's ranks.
-        model: says which rank holds what.
-        state: this rank's optimizer state.
     """
 
     def __init__(self, ranks: Ranks, model: WholeModel, state: Tensors) -> None:

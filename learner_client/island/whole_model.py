@@ -50,7 +50,6 @@ class _Combined(NamedTuple):
 
     Attributes:
         description: the first rank's description, with the role and the aliases from all ranks.
-        sharding: who holds what.
         suspects: pairs of equal boxes that may belong to different parameters.
     """
 
@@ -63,8 +62,6 @@ class WholeModel:
     """The model as a single process would have it. Creating it is a collective.
 
     Args:
-        ranks: the island's ranks.
-        own: this rank's parameters.
         tied_weights: as for ``Island``.
         embedding_names: as for ``Island``, to check that some rank has each.
         batch_groups: the ranks that share each batch, if the script has said which.

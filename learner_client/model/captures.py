@@ -34,7 +34,6 @@ class HostCapture(Capture):
     """A copy in a reused host buffer.
 
     Attributes:
-        buffer: the whole buffer.
         vector: the part of it that holds the fragment, fp32.
         wait: blocks until ``vector`` is complete. None if the copy was synchronous.
     """

@@ -190,7 +190,6 @@ class ModuleBuffers:
         module: the model, without the trainer's wrappers.
 
     Attributes:
-        module: the model.
         merged: names of the buffers that are averaged over the learners.
         reserved_bytes: the room in a set that its description for exports takes.
     """

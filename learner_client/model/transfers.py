@@ -23,7 +23,6 @@ class Staged(NamedTuple):
     """An fp32 vector on the host that is to be written.
 
     Attributes:
-        vector: its values.
         buffers: the same in pinned memory, if they have been pinned.
         pushed: earlier values of the tensors. What has changed since then is added to the vector.
     """

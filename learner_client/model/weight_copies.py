@@ -53,7 +53,6 @@ class CloseState:
     It takes such state for master weights if it has a higher precision and rounds exactly to them.
 
     Args:
-        layers: the optimizers and all that they wrap.
         warn: is told once of each state that only this finder has given.
     """
 
@@ -122,8 +121,6 @@ class WeightCopies:
         adapter: replaces the search for every parameter for which it returns something.
 
     Attributes:
-        adapter: as given.
-        layers: the optimizers and all that they wrap.
         finder: adds further copies, for the parameters that the adapter leaves out.
     """
 

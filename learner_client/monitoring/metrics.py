@@ -95,8 +95,6 @@ class LearnerCollector(Collector):
     """Collects one learner's metrics. Every series has the label ``learner``.
 
     Args:
-        learner_id: the label's value.
-        exchange: the state that the learner's threads share.
         meter: measures the time inside ``learner.step``.
         security: provides the certificates' validity.
         data_wait_s: returns the seconds that the training has waited for data leases.

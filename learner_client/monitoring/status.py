@@ -55,13 +55,7 @@ class LearnerStatus:
 
 
 def status_of(exchange: Exchange, address: str, source: Choice | None = None) -> LearnerStatus:
-    """Returns a learner's current status.
-
-    Args:
-        exchange: the state that the learner's threads share.
-        address: address of the current synchronizer.
-        source: where the inner state came from, once that is decided.
-    """
+    """Returns a learner's status. ``source`` is None until the inner state has one."""
     connection = exchange.connection
     counts = exchange.counts
     grant = exchange.last_grant

@@ -27,7 +27,6 @@ class CaptureStore:
 
     Args:
         core: stamps the captures, and learns which ones may be pushed.
-        layout: has the fragments' sizes.
         is_divided: whether an island's ranks hold the values, so that no buffer is needed here.
 
     Attributes:

@@ -15,9 +15,7 @@ class Update:
     """A new published copy of a fragment.
 
     Attributes:
-        fragment: its index.
         version: the version; its digest was checked.
-        vector: the published copy.
         num_tokens: the tokens that all learners had trained when the leader sent it.
     """
 
@@ -32,10 +30,7 @@ class Grant:
     """The synchronizer's response to a successful join.
 
     Attributes:
-        incarnation: the incarnation granted to this process.
         term: current term of leadership.
-        settings: settings of the run.
-        shard: data shard of this learner id.
         local_step: the local step at which to resume the data.
         global_step: global step of the synchronizer.
         num_rounds_of_term: how many of those steps this leader has committed.
@@ -51,7 +46,6 @@ class Grant:
         loaders: how far the script's loaders have read its data shard; None without a record.
         is_branch: whether the run began at a snapshot of another.
         branch_point: the global step and the tokens at which it branched from its parent, or 0.
-        sources: the run's data sources.
     """
 
     incarnation: Incarnation

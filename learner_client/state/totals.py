@@ -46,7 +46,6 @@ class Counts:
     Attributes:
         pushes: answers to pushes, by outcome or by reason code.
         declined: pulls declined, by reason code.
-        num_tokens: tokens trained.
         loss: the latest reported training loss, in nats per token.
         num_updates: updates received and verified.
         num_applied: updates written into the model.

@@ -50,9 +50,7 @@ class Admission:
     """Sends joins. All use the same request id, so that one process keeps one incarnation.
 
     Args:
-        link: the learner's connection and shared state.
         search: holds the leadership claims seen so far.
-        saved: the state to resume from.
     """
 
     def __init__(self, link: LearnerLink, search: LeaderSearch, saved: ResumePoint | None) -> None:

@@ -95,9 +95,7 @@ class BufferSync:
     """Keeps one learner's persistent buffers and the run's in step.
 
     Args:
-        learner_id: for log lines.
         buffers: the model's buffers, or None if there are none to share.
-        exchange: shared with the background thread.
     """
 
     def __init__(self, learner_id: str, buffers: ModuleBuffers | None, exchange: Exchange) -> None:

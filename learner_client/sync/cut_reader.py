@@ -44,7 +44,6 @@ class CutReader:
 
     Args:
         search: has the transport to the leader, and dials the shards.
-        layout: the layout of the run.
         request: names the run and the observer.
         held: the observer's copies by fragment. The reader updates them to the cut's versions.
         store: converts a new copy to the form in which ``held`` keeps it. It runs in a thread.

@@ -35,7 +35,6 @@ class _CopiedAt(NamedTuple):
     """When a state was copied.
 
     Attributes:
-        local_step: the donor's step.
         fresh_at: the global step at which the optimizer that built this state was new.
         applied: the global step of each fragment's last applied update.
     """
@@ -49,7 +48,6 @@ class Donor:
     """Sends inner state on request, to one peer at a time. Neither of its threads blocks the other.
 
     Args:
-        link: the learner's connection and shared state.
         registry: has the state. Without it, every request is declined.
     """
 
@@ -153,7 +151,6 @@ class _Donation:
     """The messages of one donation.
 
     Attributes:
-        donate: the leader's request.
         state: the copy, once the training thread has made it.
         copied: done once the copy is made. A result of None declines the request.
         meter: advances while the copy is made and prepared for sending.

@@ -46,9 +46,6 @@ class Lane:
     """One window's call. Both methods raise ``NO_PROGRESS``, which fails only this attempt.
 
     Args:
-        routes: this process's connections.
-        learner_id: the learner at this end.
-        incarnation: that learner's incarnation.
         lanes: the donor's description of the transfer.
         start: the window's first byte.
     """

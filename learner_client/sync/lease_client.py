@@ -33,9 +33,6 @@ _REFUSED_PAUSE_S: Final = 1.0
 class Leaser:
     """Fetches leases with one request at a time, which covers all sources that need one.
 
-    Args:
-        link: the learner's connection and shared state.
-
     Attributes:
         wanted: set when another lease may be needed.
     """

@@ -62,9 +62,6 @@ class Observer:
     """Watches a run and verifies every published copy by its digest.
 
     Args:
-        search: finds the leader.
-        layout: the layout of the run.
-        settings: settings of the run, as served.
         name: identifies the observer in logs and to the synchronizer.
         scratch: a folder that holds the copies of a large model in place of memory.
     """

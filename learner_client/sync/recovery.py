@@ -53,8 +53,6 @@ class Recoverer:
     training starts with the checkpoint's state, or else with only the published parameters.
 
     Args:
-        link: the learner's connection and shared state.
-        registry: receives the state.
         watcher: holds the published copies.
         choose_source: returns the better of an offer and the state that the learner has.
         expected_bytes: the size of the inner state in its checkpoint, or of rank 0's part of it.

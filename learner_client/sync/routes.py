@@ -84,8 +84,6 @@ class Routes:
     """Routes one learner's pushes and watches.
 
     Args:
-        name: the learner, for log lines.
-        leader: the transport to the leader.
         dial: opens a transport to an address from the leader, or raises if that is not allowed.
         arrivals: advances when a download gets further into a fragment than any earlier one.
 

@@ -179,9 +179,7 @@ class StateManager:
     def restore(self, run: RunFacts, *, waited_s: float = math.inf) -> None:
         """Loads the best checkpoint file that belongs to this run, if there is one. It blocks.
 
-        Args:
-            run: describes the run.
-            waited_s: seconds since the first attempt.
+        ``waited_s`` counts from the first attempt.
 
         Raises:
             DilocoError: ``UNAVAILABLE`` if the caller should try again, or an error of

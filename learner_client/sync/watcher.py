@@ -179,7 +179,6 @@ class Candidates:
     """Reads each candidate once, and keeps it until the fragment's first update.
 
     Args:
-        link: the learner's connection and shared state.
         saved_copy: returns a fragment's published copy from the checkpoint, if any. It blocks.
 
     Attributes:
@@ -227,7 +226,6 @@ class Watcher:
     """Holds the newest verified published copy of every fragment.
 
     Args:
-        link: the learner's connection and shared state.
         held: published copies from a saved state. Training waits until the watch has confirmed or
             replaced them.
         candidates: local weights that may equal the published copies that ``held`` lacks.

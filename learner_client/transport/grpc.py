@@ -32,8 +32,6 @@ class GrpcTransport:
 
     Args:
         address: ``host:port`` of the synchronizer.
-        security: TLS and authentication settings.
-        opener: opens the gRPC channels.
         connections: connections that carry a large payload; 0 chooses by the round trip.
 
     Attributes:

@@ -46,11 +46,9 @@ class SwitchingTransport:
 
     Args:
         connect: opens the transport to an address, within the event loop.
-        address: the initial address.
 
     Attributes:
         open: opens a separate transport to an address. The caller must close it.
-        address: the current address.
     """
 
     def __init__(self, connect: Callable[[str], Transport], address: str) -> None:
@@ -94,7 +92,6 @@ class LoadWatcher:
     keep a learner waiting. An error without a count is ignored.
 
     Args:
-        name: the caller's name, for log lines.
         clock: returns monotonic seconds. It may need a running event loop.
 
     Attributes:
@@ -131,7 +128,6 @@ class Probe:
         answer: its role and term.
         run: the settings and layout, if it is the leader.
         error: the error, if ``run`` is None.
-        calls: the open transport to it.
     """
 
     answer: Answer
@@ -145,14 +141,11 @@ class LeaderSearch:
 
     Args:
         addresses: ``host:port``, one or several, as a sequence or separated by commas.
-        name: the caller's name, for log lines.
         learner_id: the caller's id if it is a learner. Its probes carry the id while it waits for a
             working leader, so that a standby can tell whether it would do better.
         run_id: the run to find. Empty accepts any run.
-        security: TLS and authentication settings.
         transport: factory for a single fixed transport, used instead of ``addresses``.
         connect: factory that opens a custom transport to a given address, instead of gRPC.
-        runtime: clock and random generator.
         on_move: called on every switch to another synchronizer.
         connections: see `GrpcTransport`.
 

@@ -110,9 +110,6 @@ class HandleTable:
     On rank 0, a `Handle`, or an object that describes the value, stands for the value. The ranks
     keep their shares for as long as that handle exists, so the learner's own references decide what
     is kept, as in one process.
-
-    Attributes:
-        shares: this rank's shares.
     """
 
     def __init__(self) -> None:

@@ -54,8 +54,6 @@ class Ranks:
     died or does not respond for ``timeout_s`` seconds.
 
     Attributes:
-        rank: this process's rank.
-        world_size: number of ranks.
         timeout_s: seconds to wait for another rank.
         group: carries the commands' tensors.
         orders: the methods that `run` and `order` may name.

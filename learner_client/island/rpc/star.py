@@ -31,7 +31,6 @@ class Star:
     Creating it is a collective. Methods raise ``OSError`` once the other end has closed or died.
 
     Args:
-        rank: this process's rank.
         share: a collective that returns every rank's JSON value, by rank.
         timeout_s: seconds to wait for another rank.
     """
