@@ -19,7 +19,7 @@ from decoupled_diloco.config.fields import (
     toml_value,
     with_unit,
 )
-from decoupled_diloco.errors import CATALOGUE, Reason
+from decoupled_diloco.errors import Reason
 from decoupled_diloco.recipes import CLASSIC, RECIPES
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.telemetry.metrics import BUILD_INFO
@@ -252,7 +252,7 @@ def _code_tables() -> dict[str, str]:
         if remedy:
             warnings.append((f"`{reason}`", text, remedy))
         else:
-            errors.append((f"`{reason}`", text, CATALOGUE[reason].exit_code))
+            errors.append((f"`{reason}`", text, reason.handling.exit_code))
     return {
         "warnings": markdown_table(("Code", "Meaning", "What to do"), warnings),
         "errors": markdown_table(("Code", "Meaning", "Exit code"), errors),

@@ -36,7 +36,7 @@ from decoupled_diloco.config.flags import INTEGER, SECONDS
 from decoupled_diloco.config.help import GroupedOption
 from decoupled_diloco.config.names import NAMES
 from decoupled_diloco.config.text_files import parse_toml, read_text
-from decoupled_diloco.errors import CATALOGUE, EXIT_USAGE, DilocoError, Reason, UsageError
+from decoupled_diloco.errors import EXIT_USAGE, DilocoError, Reason, UsageError
 from decoupled_diloco.fault_points import VARIABLE as FAULTS
 
 Origin = Literal["flag", "env", "file", "default"]
@@ -402,7 +402,7 @@ def cli_errors[**P](main: Callable[P, object]) -> Callable[P, NoReturn]:
 
 def _fail(reason: Reason, message: str, *, exit_code: int | None = None) -> NoReturn:
     click.echo(f"error: {reason}: {' '.join(message.split())}", err=True)
-    sys.exit(CATALOGUE[reason].exit_code if exit_code is None else exit_code)
+    sys.exit(reason.handling.exit_code if exit_code is None else exit_code)
 
 
 def as_written(name: str, origin: Origin, section: str) -> str:

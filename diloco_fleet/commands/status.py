@@ -9,7 +9,7 @@ from pathlib import Path
 import click
 from rich.console import Console
 
-from decoupled_diloco.errors import CATALOGUE, EXIT_OK, DilocoError, Reason, UsageError
+from decoupled_diloco.errors import EXIT_OK, DilocoError, Reason, UsageError
 from decoupled_diloco.rpc.plain import to_plain
 from decoupled_diloco.text import printable
 from diloco_fleet.admin.status import Seen, Snapshot, StatusClient, StatusPoller, newest
@@ -60,7 +60,7 @@ def command(as_json: bool, watch: bool, **flags: object) -> int:
             click.echo(printable(error.message), err=True)
     values = {"status": None, "synchronizers": (), "stopped": dataclasses.asdict(stop)}
     click.echo(json.dumps(values, indent=2) if as_json else printable(stop.describe(place)))
-    return CATALOGUE[Reason.UNAVAILABLE].exit_code
+    return Reason.UNAVAILABLE.handling.exit_code
 
 
 def _show(place: Place, flags: Mapping[str, object], *, as_json: bool, watch: bool) -> int:
@@ -87,7 +87,7 @@ def _show(place: Place, flags: Mapping[str, object], *, as_json: bool, watch: bo
         Console().print(render(director.scene(snapshot)))
     else:
         _show_silence(target)
-    return EXIT_OK if status is not None else CATALOGUE[Reason.UNAVAILABLE].exit_code
+    return EXIT_OK if status is not None else Reason.UNAVAILABLE.handling.exit_code
 
 
 def _fleet_file(target: Target) -> FleetFile | None:

@@ -4,7 +4,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 
-from decoupled_diloco.errors import CATALOGUE, EXIT_OK, DilocoError, Reason
+from decoupled_diloco.errors import EXIT_OK, DilocoError, Reason
 
 
 class Check(StrEnum):
@@ -84,4 +84,4 @@ def failed(check: Check | IslandCheck, error: DilocoError, remedy: str) -> Findi
 
 def exit_code_of(findings: Iterable[Finding]) -> int:
     """Returns the exit code of the first failure, or 0 if there is none."""
-    return next((CATALOGUE[x.reason].exit_code for x in findings if x.reason), EXIT_OK)
+    return next((x.reason.handling.exit_code for x in findings if x.reason), EXIT_OK)

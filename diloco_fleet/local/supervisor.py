@@ -16,7 +16,6 @@ from functools import partial
 from typing import Final
 
 from decoupled_diloco.errors import (
-    CATALOGUE,
     EXIT_OK,
     EXIT_RETRY,
     EXIT_TERMINATED,
@@ -521,7 +520,7 @@ class Supervisor:
             error = error_of(culprit)
             return RunOutcome(
                 name="failed",
-                exit_code=CATALOGUE[error.reason].exit_code,
+                exit_code=error.reason.handling.exit_code,
                 error=error,
                 log_tail=tuple(culprit.attempt.log_tail()) if culprit.spec.journal else (),
             )

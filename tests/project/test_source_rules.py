@@ -9,7 +9,7 @@ import grpc
 import pytest
 
 from decoupled_diloco import errors
-from decoupled_diloco.errors import CATALOGUE, Reason
+from decoupled_diloco.errors import Reason
 
 ROOT = Path(__file__).resolve().parents[2]
 PACKAGES = ("decoupled_diloco", "synchronizer_server", "learner_client", "diloco_fleet")
@@ -211,13 +211,13 @@ def test_a_process_pool_is_caught(text):
 
 
 def test_every_reason_is_in_the_catalogue_under_its_own_name():
-    assert set(CATALOGUE) == set(Reason)
     assert all(reason.name == reason.value for reason in Reason)
 
 
 def test_the_catalogue_speaks_of_real_status_codes_and_exit_codes():
     exit_codes = {value for name, value in vars(errors).items() if name.startswith("EXIT_")}
-    for reason, entry in CATALOGUE.items():
+    for reason in Reason:
+        entry = reason.handling
         assert entry.status in grpc.StatusCode.__members__, reason
         assert entry.status not in {"OK", "UNKNOWN", "CANCELLED"}, reason
         assert entry.exit_code in exit_codes - {errors.EXIT_OK}, reason

@@ -17,7 +17,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from decoupled_diloco.codecs import CHUNK_BYTES
-from decoupled_diloco.errors import CATALOGUE, DilocoError, Reason, UsageError
+from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.rpc import channel as ch
 from decoupled_diloco.security.credentials import Security
 
@@ -180,7 +180,7 @@ async def test_every_reason_arrives_as_itself_with_the_status_of_the_catalogue()
         for reason in pending:
             with pytest.raises(grpc.aio.AioRpcError) as caught:
                 await channel.unary_unary(METHOD)(reason.encode(), timeout=20)
-            assert caught.value.code().name == CATALOGUE[reason].status
+            assert caught.value.code().name == reason.handling.status
             assert ch.error_from_rpc(caught.value).reason is reason
 
 
