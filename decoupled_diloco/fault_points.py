@@ -255,11 +255,5 @@ def wall() -> float:
 
 
 def crosses_half(offset_bytes: int, num_bytes: int, total_bytes: int) -> bool:
-    """Whether this chunk crosses the midpoint of a transfer.
-
-    Args:
-        offset_bytes: where the chunk begins.
-        num_bytes: its size.
-        total_bytes: size of the whole.
-    """
+    """Whether the chunk of ``num_bytes`` at this offset crosses the midpoint of a transfer."""
     return 2 * offset_bytes <= total_bytes < 2 * (offset_bytes + num_bytes)

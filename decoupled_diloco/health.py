@@ -63,11 +63,7 @@ def writing(
 
 
 def check_serving(address: str, *, timeout_s: float) -> None:
-    """Queries a gRPC health service.
-
-    Args:
-        address: host:port; plaintext.
-        timeout_s: longest wait for the answer.
+    """Queries the gRPC health service at host:port, in plaintext.
 
     Raises:
         UsageError: CONFIG_INVALID for a malformed address.
@@ -95,12 +91,7 @@ def check_serving(address: str, *, timeout_s: float) -> None:
 
 
 def check_writing(path: Path, *, max_age_s: float, now: float) -> None:
-    """Checks that a file was written recently.
-
-    Args:
-        path: the file.
-        max_age_s: maximum time since the last write; 0 accepts any age.
-        now: wall clock, seconds since the epoch.
+    """Checks that a file was written within ``max_age_s`` of a Unix time; 0 accepts any age.
 
     Raises:
         DilocoError: UNAVAILABLE where it is missing or too old.

@@ -16,10 +16,8 @@ from decoupled_diloco.config.fields import (
 from decoupled_diloco.config.spellings import TOKENS
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.layout.parts import AUTO, Strategy
-from decoupled_diloco.outer_registry import BUILT_IN, load_optimizer
+from decoupled_diloco.outer_registry import load_optimizer
 from decoupled_diloco.recipes import AUTO_RECIPE, CLASSIC, RECIPES, WIDE_OPTIMIZERS
-
-OUTER_OPTIMIZERS: Final = BUILT_IN
 
 AUTOMATIC: Final = -1
 """The ``snapshot_every`` that leaves the spacing to the leader."""

@@ -17,7 +17,7 @@ import msgspec
 
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.files import storage_errors, write_file
-from decoupled_diloco.storage.store_format import SHARDS_FOLDER
+from decoupled_diloco.storage.store_format import SHARDS_FOLDER, STORES_OF_A_RUN
 
 RUNS_FOLDER: Final = Path("runs")
 """Default folder for run directories, relative to the working directory."""
@@ -85,100 +85,61 @@ def relay_name(index: int) -> str:
     return f"relay-{index}"
 
 
+@dataclass(frozen=True)
+class _Within:
+    """A property of `RunFiles` that gives a path below its root."""
+
+    name: str
+
+    def __get__(self, files: RunFiles, _: type) -> Path:
+        return files.root / self.name
+
+
 @dataclass(frozen=True, slots=True)
 class RunFiles:
-    """Paths inside one run directory.
-
-    Attributes:
-        root: the run directory.
-    """
+    """Paths inside one run directory."""
 
     root: Path
 
-    @property
-    def config(self) -> Path:
-        """Resolved settings of the run, TOML."""
-        return self.root / "config.toml"
+    config = _Within("config.toml")
+    """Resolved settings of the run, TOML."""
+    trainer = _Within("trainer.json")
+    """Settings of the trainer as the synchronizer serves them, JSON."""
+    synchronizer_config = _Within("synchronizer.toml")
+    """Settings of the run for synchronizers that `diloco run` does not start, TOML."""
+    data = _Within("data")
+    """The corpus of the run."""
+    store = _Within("store")
+    """The store of the only synchronizer, or of the first."""
+    key = _Within("synchronizer.key")
+    """The secret that signs claims of leadership; a run with a standby has one."""
+    redis = _Within("redis")
+    """Folder of the fleet's own Redis."""
+    redis_config = _Within("redis/redis.conf")
+    """Configuration of the fleet's own Redis, with its password."""
+    snapshots = _Within("snapshots")
+    """Snapshots of the whole fleet."""
+    checkpoints = _Within("checkpoints")
+    """The newest checkpoint of each learner."""
+    logs = _Within("logs")
+    """Folder of one log per process."""
+    metrics = _Within("metrics")
+    """Folder of one JSONL file per process."""
+    model = _Within("model")
+    """Folder of the exported model."""
+    report = _Within("report.md")
+    """The report of the run, Markdown."""
+    fleet = _Within("fleet.json")
+    """Pids, address and state of the fleet, JSON."""
+    trained = _Within(".trained")
+    """Empty; tells an evaluation script that the learners of this session are done."""
+    lock = _Within(".lock")
+    """File that ``diloco run`` keeps locked while it runs in this directory."""
 
     @property
-    def trainer(self) -> Path:
-        """Settings of the trainer as the synchronizer serves them, JSON."""
-        return self.root / "trainer.json"
-
-    @property
-    def synchronizer_config(self) -> Path:
-        """Settings of the run for synchronizers that `diloco run` does not start, TOML."""
-        return self.root / "synchronizer.toml"
-
-    @property
-    def data(self) -> Path:
-        """The corpus of the run."""
-        return self.root / "data"
-
-    @property
-    def store(self) -> Path:
-        """The store of the only synchronizer, or of the first."""
-        return self.store_of(0)
-
-    @property
-    def key(self) -> Path:
-        """The secret that signs claims of leadership; a run with a standby has one."""
-        return self.root / "synchronizer.key"
-
-    @property
-    def redis(self) -> Path:
-        """Folder of the fleet's own Redis."""
-        return self.root / "redis"
-
-    @property
-    def redis_config(self) -> Path:
-        """Configuration of the fleet's own Redis, with its password."""
-        return self.redis / "redis.conf"
-
-    @property
-    def snapshots(self) -> Path:
-        """Snapshots of the whole fleet."""
-        return self.root / "snapshots"
-
-    @property
-    def checkpoints(self) -> Path:
-        """The newest checkpoint of each learner."""
-        return self.root / "checkpoints"
-
-    @property
-    def logs(self) -> Path:
-        """Folder of one log per process."""
-        return self.root / "logs"
-
-    @property
-    def metrics(self) -> Path:
-        """Folder of one JSONL file per process."""
-        return self.root / "metrics"
-
-    @property
-    def model(self) -> Path:
-        """Folder of the exported model."""
-        return self.root / "model"
-
-    @property
-    def report(self) -> Path:
-        """The report of the run, Markdown."""
-        return self.root / "report.md"
-
-    @property
-    def fleet(self) -> Path:
-        """Pids, address and state of the fleet, JSON."""
-        return self.root / "fleet.json"
-
-    @property
-    def trained(self) -> Path:
-        """Empty; tells an evaluation script that the learners of this session are done."""
-        return self.root / ".trained"
-
-    @property
-    def lock(self) -> Path:
-        """File that ``diloco run`` keeps locked while it runs in this directory."""
-        return self.root / ".lock"
+    def stores(self) -> tuple[Path, ...]:
+        """The stores of the synchronizer and of its standby, which need not exist."""
+        return tuple(self.root / name for name in STORES_OF_A_RUN)
 
     def store_of(self, index: int) -> Path:
         """Returns the store of a synchronizer; a run without a standby has the first."""
@@ -259,17 +220,12 @@ def read_fleet(path: Path) -> FleetFile:
     try:
         return msgspec.json.decode(path.read_bytes(), type=FleetFile)
     except OSError as error:
-        raise UsageError(
-            Reason.RUN_NOT_FOUND,
-            f"{path} cannot be read ({error.strerror}); name a run directory of `diloco run`",
-            path=path,
-        ) from error
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise UsageError(
-            Reason.RUN_NOT_FOUND,
-            f"{path} does not describe a fleet; name a run directory of `diloco run`",
-            path=path,
-        ) from error
+        why = f"cannot be read ({error.strerror})"
+    except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
+        why = "does not describe a fleet"
+    raise UsageError(
+        Reason.RUN_NOT_FOUND, f"{path} {why}; name a run directory of `diloco run`", path=path
+    )
 
 
 def new_run_id(now: datetime, randomness: random.Random) -> str:
@@ -344,11 +300,7 @@ def folder_of(run: str | Path) -> Path:
 
 
 def find_run(runs_folder: Path, *, running: bool) -> RunFiles:
-    """Returns the newest run below a folder, by the time its fleet was started.
-
-    Args:
-        runs_folder: the folder that holds run directories.
-        running: consider only runs whose fleet is running.
+    """Returns the run below a folder whose fleet began last, of all or of those ``running``.
 
     Raises:
         UsageError: RUN_NOT_FOUND.

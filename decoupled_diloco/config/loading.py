@@ -270,13 +270,7 @@ def check_environ(
 
 
 def refuse_unknown(given: Iterable[str], known: Iterable[str], where: str, noun: str) -> None:
-    """Refuses unknown names.
-
-    Args:
-        given: names that were given.
-        known: valid names.
-        where: location for the error message.
-        noun: the kind of name, such as "key".
+    """Refuses a given name that is not known. ``noun`` is its kind, such as "key".
 
     Raises:
         UsageError: CONFIG_UNKNOWN_KEY with the nearest name.

@@ -1,7 +1,8 @@
-"""Builds a dataclass from a table of TOML or an object of JSON."""
+"""Combines tables of TOML, YAML or JSON, and builds dataclasses from them."""
 
 import dataclasses
 from collections.abc import Mapping
+from typing import Any
 
 import msgspec
 
@@ -24,3 +25,12 @@ def from_table[T](cls: type[T], table: Mapping[str, object], where: str) -> T:
         if isinstance(own := error.__cause__, UsageError):
             raise UsageError(own.reason, f"{where}: {own.message}", **own.details) from error
         raise UsageError(Reason.CONFIG_INVALID, f"{where}: {error}") from error
+
+
+def merged(base: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns ``base`` with ``changes`` on top, also within the tables that both have."""
+    result = dict(base)
+    for key, value in changes.items():
+        are_tables = isinstance(value, dict) and isinstance(base.get(key), dict)
+        result[key] = merged(base[key], value) if are_tables else value
+    return result

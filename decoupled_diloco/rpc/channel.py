@@ -410,11 +410,8 @@ def open_channel(
 ) -> grpc.aio.Channel:
     """Opens a channel; it connects when it is first used, and reconnects by itself.
 
-    Args:
-        address: ``host:port`` of the server.
-        purpose: what the channel is for, see ``channel_options``.
-        security: the credentials. The channel keeps the current ones; see ``RotatingChannel``.
-        receive_bytes: see ``channel_options``.
+    It keeps the current credentials; see `RotatingConnection`. ``purpose`` and ``receive_bytes``
+    are those of `channel_options`.
 
     Raises:
         UsageError: CONFIG_INVALID for a malformed address, CONFIG_CONFLICT for remote plaintext.
@@ -434,11 +431,7 @@ ChannelOpener = Callable[..., grpc.aio.Channel]
 def open_blocking_channel(
     address: str | Address, purpose: str, security: Security = PLAINTEXT
 ) -> grpc.Channel:
-    """Like ``open_channel``, for status clients without an event loop; accepts large messages.
-
-    Raises:
-        UsageError: CONFIG_INVALID for a malformed address, CONFIG_CONFLICT for remote plaintext.
-    """
+    """Like ``open_channel``, for status clients without an event loop; accepts large messages."""
     target = check_target(address, security)
     options = channel_options(target, purpose, receive_bytes=MAX_LISTING_MESSAGE_BYTES)
     credentials = security.channel_credentials()
@@ -454,13 +447,7 @@ def add_port(
     *,
     by_token: bool = False,
 ) -> int:
-    """Binds a server made with ``server_options`` to an address.
-
-    Args:
-        server: the server.
-        address: ``host:port``.
-        security: the credentials.
-        by_token: see ``Security.server_credentials``.
+    """Binds a server made with `server_options`. See `Security.server_credentials` for tokens.
 
     Returns:
         The bound port, which the system chooses if the address has port 0.

@@ -16,10 +16,7 @@ _PURPOSE = b"decoupled-diloco leadership v1"
 def sign(key: bytes, purpose: bytes, *fields: str | int | bytes) -> bytes:
     """HMAC-SHA-256 over a purpose and fields, each with its length.
 
-    Args:
-        key: the key.
-        purpose: domain separator, which makes a signature invalid for any other purpose.
-        fields: the values to sign.
+    The purpose makes a signature invalid for any other.
     """
     encoded = [field if isinstance(field, bytes) else str(field).encode() for field in fields]
     # Lengths keep one field from reading as another.

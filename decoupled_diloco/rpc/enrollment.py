@@ -91,9 +91,7 @@ class Enrollment:
     def start(self, given: SecuritySettings, *, timeout_s: float) -> dict[str, Any]:
         """Gets a certificate unless the folder has one, and renews it until the process ends.
 
-        Args:
-            given: the user's settings.
-            timeout_s: how long to wait for a synchronizer.
+        ``timeout_s`` bounds the wait for a synchronizer.
 
         Returns:
             The settings that name the files.

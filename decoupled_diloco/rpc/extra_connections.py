@@ -45,11 +45,7 @@ def connections_for(round_trip_s: float) -> int:
 
 
 class Striping(NamedTuple):
-    """The stripes that one transfer may have.
-
-    Attributes:
-        most: their largest number.
-    """
+    """The largest number of stripes that one transfer may have."""
 
     most: int = MAX_CONNECTIONS - 1
 

@@ -73,11 +73,7 @@ def pieces_of(payload: Payload, offset: int = 0) -> Iterator[_Piece]:
 
 
 class Dealer:
-    """The sending end of a transfer's stripes.
-
-    Args:
-        num_expected: stripes that are being opened.
-    """
+    """The sending end of a transfer's stripes, of which ``num_expected`` are being opened."""
 
     def __init__(self, num_expected: int) -> None:
         self._num_expected = min(num_expected, MAX_CONNECTIONS - 1)

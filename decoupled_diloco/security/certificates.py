@@ -84,10 +84,7 @@ def new_key() -> ec.EllipticCurvePrivateKey:
 def new_authority(name: str, *, now: datetime.datetime, days: float) -> KeyPair:
     """Makes a certificate authority that signs certificates of peers and no other authority.
 
-    Args:
-        name: its common name.
-        now: time, UTC.
-        days: how long it is valid.
+    It is valid for ``days`` from ``now``, UTC.
     """
     key = new_key()
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
@@ -170,15 +167,7 @@ def issue_server(
 ) -> KeyPair:
     """Issues a certificate for a server that is no peer, such as Redis: it names no role.
 
-    Args:
-        authority: the signing authority.
-        name: its common name.
-        hosts: DNS names and addresses under which it is dialled.
-        now: time, UTC.
-        days: how long it is valid; never longer than its authority.
-
-    Raises:
-        UsageError: CONFIG_INVALID as ``issue``.
+    The arguments and errors are those of `certify`.
     """
     # Also valid for clients, because the server's health check presents the same certificate.
     usages = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
@@ -233,11 +222,7 @@ def _sign(
 
 
 def load_certificate(pem: bytes, what: str) -> Certificate:
-    """Reads the first certificate of a PEM file.
-
-    Args:
-        pem: content of the file.
-        what: name of the file in error messages.
+    """Reads the first certificate of a PEM file, which errors call ``what``.
 
     Raises:
         UsageError: CONFIG_INVALID.

@@ -55,11 +55,6 @@ class Security:
         token_file: file with the bearer token that this process presents.
         insecure: allows plaintext to other machines and accounts.
 
-    Attributes:
-        cert: as given.
-        key: as given.
-        insecure: as given.
-
     Raises:
         UsageError: CONFIG_CONFLICT for conflicting settings, CONFIG_INVALID for invalid files.
     """

@@ -27,12 +27,7 @@ _NO_TLS: Final = frozenset({"WRONG_VERSION_NUMBER", "HTTP_REQUEST", "UNEXPECTED_
 
 
 class Examiner:
-    """Explains failed connections of one process to one address.
-
-    Args:
-        address: host and port.
-        security: this process's credentials.
-    """
+    """Explains why connections with this process's credentials fail at a host and port."""
 
     def __init__(self, address: tuple[str, int], security: Security) -> None:
         self._host, self._port = address
@@ -100,15 +95,10 @@ def _is_suspect(error: DilocoError) -> bool:
 
 
 class _TlsSession:
-    """A TLS client session over a connected socket.
+    """A TLS client session over a connected socket, with a server of the expected name.
 
     It avoids ``wrap_socket``, which mistakes a just-reset socket for a completed handshake or
     leaves it open.
-
-    Args:
-        context: the TLS configuration.
-        plain: the connection.
-        host: the expected server name.
     """
 
     def __init__(self, context: ssl.SSLContext, plain: socket.socket, host: str) -> None:

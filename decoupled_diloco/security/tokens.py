@@ -58,9 +58,6 @@ class KnownTokens:
     A line is ``role/name sha256:DIGEST``; ``#`` begins a comment. A peer may have several tokens,
     which allows rotation.
 
-    Args:
-        path: the table.
-
     Raises:
         UsageError: CONFIG_INVALID, naming the line.
     """

@@ -58,12 +58,7 @@ class ExpiryWatch:
         self._log = ChangeLogger(logger)
 
     def look(self, validities: Mapping[Subject, Validity], now: datetime.datetime) -> None:
-        """Logs the certificates whose expiry state has changed.
-
-        Args:
-            validities: of the certificates that are in use.
-            now: time, UTC.
-        """
+        """Logs the certificates in use whose expiry state has changed by ``now``, UTC."""
         for subject, validity in validities.items():
             if now < validity.warn_at:
                 self._log.forget(subject)
@@ -80,9 +75,6 @@ class ExpiryWatch:
 
 class ValidityMetrics:
     """The metrics of the certificates of a process.
-
-    Args:
-        prefix: prefix of the metric names.
 
     Attributes:
         expiry: end of a certificate's validity.

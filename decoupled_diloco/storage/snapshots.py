@@ -96,9 +96,7 @@ def names_among(texts: Iterable[str]) -> list[SnapshotName]:
 def pending_restore(term: Path, global_step: int) -> tuple[Path | Url, int] | None:
     """Returns the restored snapshot that still holds a record's model, and its number of shards.
 
-    Args:
-        term: the directory of the record's term.
-        global_step: the record's global step.
+    ``term`` is the directory of the record's term.
 
     Raises:
         DilocoError: STORE_CORRUPT.

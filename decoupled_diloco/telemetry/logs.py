@@ -156,9 +156,6 @@ class ChangeLogger:
 
     A loop may report its reason on every iteration. A line is logged only when the reason differs
     from that subject's previous one.
-
-    Args:
-        logger: where the lines go.
     """
 
     def __init__(self, logger: logging.Logger) -> None:

@@ -42,13 +42,11 @@ def open_operator(flags: Mapping[str, Any]) -> Iterator[OperatorClient]:
 
 
 class OperatorClient:
-    """Client of the leader's admin service. Use as a context manager.
+    """Client of the leader among comma-separated addresses. Use as a context manager.
 
     It does not follow a failover, because a new leader would not know the earlier requests.
-
-    Args:
-        address: comma-separated host:port of the synchronizers.
-        security: how connections are protected.
+    Every request raises the synchronizer's `DilocoError`, or UNAVAILABLE if there is no answer.
+    One that waits goes on at the synchronizer after its ``timeout_s``; see `CommandWait`.
 
     Raises:
         UsageError: CONFIG_INVALID for an invalid address, CONFIG_CONFLICT for plaintext beyond
@@ -67,28 +65,16 @@ class OperatorClient:
         self._link.channel.close()
 
     def status(self) -> admin_pb2.GetStatusResponse:
-        """Returns the status.
-
-        Raises:
-            DilocoError: UNAVAILABLE.
-        """
+        """Returns the status."""
         return self._ask(self._stub.GetStatus, admin_pb2.GetStatusRequest())
 
     def set_quorum(self, quorum: int) -> int:
-        """Sets the minimum quorum; returns the one in force.
-
-        Raises:
-            DilocoError: the synchronizer's error.
-        """
+        """Sets the minimum quorum; returns the one in force."""
         request = admin_pb2.SetQuorumRequest(request_id=uuid.uuid4().hex, quorum=quorum)
         return int(self._ask(self._stub.SetQuorum, request).quorum)
 
     def drain(self, learner_id: str, reason: str) -> admin_pb2.DrainLearnerResponse:
-        """Asks a learner to finish its step and leave, or retires one that is not connected.
-
-        Raises:
-            DilocoError: the synchronizer's error.
-        """
+        """Asks a learner to finish its step and leave, or retires one that is not connected."""
         request = admin_pb2.DrainLearnerRequest(
             request_id=uuid.uuid4().hex, learner_id=learner_id, reason=reason
         )
@@ -97,18 +83,7 @@ class OperatorClient:
     def roll_back(
         self, fragment: int, reason: str, *, timeout_s: float | None, show: Callable[[str], None]
     ) -> admin_pb2.RollBackFragmentResponse:
-        """Rolls a fragment back; returns once the result is published.
-
-        Args:
-            fragment: index of the fragment.
-            reason: stored in the round record.
-            timeout_s: how long to wait for the fragment's next round.
-            show: shows progress messages.
-
-        Raises:
-            DilocoError: the synchronizer's error, or UNAVAILABLE on a timeout. After a timeout the
-                rollback still happens in the fragment's next round.
-        """
+        """Rolls a fragment back in its next round; returns once the result is published."""
         request = admin_pb2.RollBackFragmentRequest(
             request_id=uuid.uuid4().hex, fragment=fragment, reason=reason
         )
@@ -122,27 +97,14 @@ class OperatorClient:
         return self._ask_until(self._stub.RollBackFragment, request, waiting, too_late)
 
     def preview_promotion(self) -> admin_pb2.PromoteResponse:
-        """Returns what a forced promotion would do, without doing it.
-
-        Raises:
-            DilocoError: the synchronizer's error.
-        """
+        """Returns what a forced promotion would do, without doing it."""
         request = admin_pb2.PromoteRequest(lost_hub=True, preview=True)
         return self._ask(self._stub.Promote, request)
 
     def promote(
         self, *, timeout_s: float, show: Callable[[str], None]
     ) -> admin_pb2.PromoteResponse:
-        """Makes this standby the leader; returns once it leads.
-
-        Args:
-            timeout_s: how long to wait for that.
-            show: shows progress messages.
-
-        Raises:
-            DilocoError: the synchronizer's error, or UNAVAILABLE on a timeout. The promotion
-                continues after a timeout.
-        """
+        """Makes this standby the leader; returns once it leads."""
         request = admin_pb2.PromoteRequest(request_id=uuid.uuid4().hex, lost_hub=True)
         waiting = CommandWait(self, timeout_s, show, "waiting for the standby to become the leader")
         too_late = (
@@ -152,16 +114,7 @@ class OperatorClient:
         return self._ask_until(self._stub.Promote, request, waiting, too_late)
 
     def take_snapshot(self, *, timeout_s: float | None, show: Callable[[str], None]) -> str:
-        """Takes a snapshot of the whole fleet; returns its name once it has begun.
-
-        Args:
-            timeout_s: how long to wait for the round at which the snapshot is taken.
-            show: shows progress messages.
-
-        Raises:
-            DilocoError: the synchronizer's error, or UNAVAILABLE on a timeout. After a timeout the
-                snapshot is still taken at the next round.
-        """
+        """Takes a snapshot of the whole fleet; returns its name once it has begun."""
         request = admin_pb2.TakeSnapshotRequest(request_id=uuid.uuid4().hex)
         waiting = CommandWait(
             self, timeout_s, show, "waiting for the next round to start the snapshot"
@@ -280,13 +233,7 @@ class CommandWait:
 
 
 def _leader_of(address: str, security: Security) -> str:
-    """Returns the only address given, or the leader's if there are several.
-
-    Raises:
-        UsageError: CONFIG_INVALID for an invalid address, CONFIG_CONFLICT for plaintext beyond
-            loopback.
-        DilocoError: UNAVAILABLE.
-    """
+    """Returns the only address given, or else the leader's. Raises as `OperatorClient`."""
     if "," not in address:
         return address
     with closing(StatusClient(address, security)) as client:

@@ -56,12 +56,7 @@ class Layout:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Seen:
-    """The answer of one synchronizer to a status request.
-
-    Attributes:
-        address: where it listens, host:port.
-        status: its answer; None if it did not answer.
-    """
+    """The status of the synchronizer at host:port; None if it did not answer."""
 
     address: str
     status: admin_pb2.GetStatusResponse | None
@@ -140,11 +135,7 @@ class Link:
 
 
 class StatusClient:
-    """Read-only client of the admin services of a run's synchronizers.
-
-    Args:
-        address: comma-separated host:port of the synchronizers.
-        security: how connections are protected.
+    """Read-only client of a run's synchronizers, whose host:port are separated by commas.
 
     Raises:
         UsageError: CONFIG_INVALID for an invalid address, CONFIG_CONFLICT for plaintext beyond
@@ -252,13 +243,9 @@ def unavailable(links: Sequence[Link], failure: DilocoError) -> DilocoError:
 
 
 class StatusPoller:
-    """Polls the synchronizers in a background thread. Unreachable ones are not an error.
+    """Polls a `StatusClient` in a background thread. An unreachable hub is no error.
 
     Use as a context manager.
-
-    Args:
-        address: comma-separated host:port of the synchronizers.
-        security: how connections are protected.
     """
 
     def __init__(self, address: str, security: Security = PLAINTEXT) -> None:

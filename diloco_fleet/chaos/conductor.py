@@ -35,13 +35,7 @@ class Phase(StrEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Begin:
-    """Injects a fault now.
-
-    Attributes:
-        number: the injection's number.
-        fault: the fault to inject.
-        groups: the targets: one group, or two for a partition.
-    """
+    """Injects a fault now, into one group of targets, or between two for a partition."""
 
     number: int
     fault: Fault
@@ -50,13 +44,7 @@ class Begin:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Arm:
-    """Arms a fault point. A matching process injects the fault into itself when it gets there.
-
-    Attributes:
-        number: the injection's number.
-        fault: the fault to inject.
-        process: glob pattern for the process name.
-    """
+    """Arms a fault point. A process that matches the glob injects the fault when it gets there."""
 
     number: int
     fault: Fault
@@ -65,11 +53,7 @@ class Arm:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Heal:
-    """Heals a fault, or disarms one that has not fired.
-
-    Attributes:
-        number: the injection's number.
-    """
+    """Heals the injection with this number, or disarms it if it has not fired."""
 
     number: int
 
@@ -82,10 +66,7 @@ class Conductor:
     """Runs one scenario on one fleet.
 
     Attributes:
-        scenario: the scenario to run.
-        schedule: the planned injections.
         names: every process of the fleet.
-        phase: the current phase.
         records: the outcome of each injection.
         stopped: why the scenario ended early; empty if it did not.
         expired: learners that the leader declared gone although no fault killed, froze or
@@ -217,6 +198,11 @@ class Conductor:
     def _now(self) -> float:
         """Seconds since the fleet became steady."""
         return self._seen.sample.at_s - self.zero_s
+
+    @property
+    def _still_s(self) -> float:
+        """Seconds without a merge, since the fleet became steady."""
+        return self._seen.sample.at_s - max(self._seen.merged_at_s, self.zero_s)
 
     # -- steady state -----------------------------------------------------------------------------
 
@@ -371,8 +357,7 @@ class Conductor:
 
     def _watch(self) -> None:
         seen = self._seen
-        still_s = seen.sample.at_s - max(seen.merged_at_s, self.zero_s)
-        self.longest_without_merging_s = max(self.longest_without_merging_s, still_s)
+        self.longest_without_merging_s = max(self.longest_without_merging_s, self._still_s)
         for number, name in seen.sample.triggered.items():
             if self.records[number].began_s is None:
                 self.records[number].begin(((name,),), self._now, seen)
@@ -411,11 +396,9 @@ class Conductor:
 
     def _abort_if_due(self) -> list[Action]:
         abort = self.scenario.abort
-        seen = self._seen
-        still_s = seen.sample.at_s - max(seen.merged_at_s, self.zero_s)
-        if still_s > abort.without_merging_s:
+        if (still_s := self._still_s) > abort.without_merging_s:
             return self.stop(f"the global step has not advanced for {still_s:.0f} s")
-        num_learners = sum(is_learner(name) for name in seen.sample.running)
+        num_learners = sum(map(is_learner, self._seen.sample.running))
         if num_learners < abort.learners_below:
             return self.stop(f"only {num_learners} learners are running")
         return []

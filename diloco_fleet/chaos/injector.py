@@ -65,6 +65,9 @@ class Injector(ABC):
         return self
 
     def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
         """Heals all faults and stops what was started. Safe without `__enter__`."""
         self._stack.close()
 

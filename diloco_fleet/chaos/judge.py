@@ -65,14 +65,7 @@ class Figures:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Check:
-    """One expectation and its outcome.
-
-    Attributes:
-        name: the query or injection that was checked.
-        wanted: the bound, as text.
-        found: the observed value, as text.
-        holds: whether the value is within the bound.
-    """
+    """A query or an injection, its bound and the observed value as text, and the outcome."""
 
     name: str
     wanted: str
@@ -93,6 +86,7 @@ def compute_figures(
     window_s = max(end - begin, 1e-9)
     covered_s = length(union([interval for intervals in stepping for interval in intervals]))
     inside = _report(_within(metrics, begin, end), num_learners)
+    has_losses = any(math.isfinite(x.loss) for steps in metrics.steps.values() for x in steps)
     final = final_rounds(metrics.rounds, leaderships(metrics))
     return Figures(
         window_s=end - begin,
@@ -106,12 +100,8 @@ def compute_figures(
         tokens=inside.tokens,
         learners=sum(map(is_learner, metrics.steps)),
         restarts=restarts,
-        loss_spikes=len(_spikes(metrics, begin)) if _has_losses(metrics) else None,
+        loss_spikes=len(_spikes(metrics, begin)) if has_losses else None,
     )
-
-
-def _has_losses(metrics: RunMetrics) -> bool:
-    return any(math.isfinite(x.loss) for steps in metrics.steps.values() for x in steps)
 
 
 def _spikes(metrics: RunMetrics, begin: float) -> list[RunWarning]:
@@ -152,10 +142,7 @@ def _within(metrics: RunMetrics, begin: float, end: float) -> RunMetrics:
 def check_all(conductor: Conductor, figures: Figures, sync_interval: int | None) -> list[Check]:
     """Checks the evidence for the experiment, the hypothesis, and every injection.
 
-    Args:
-        conductor: the finished conductor.
-        figures: measurements over the observed window.
-        sync_interval: the configured H; None if it is unknown.
+    ``sync_interval`` is the configured H, if that is known.
     """
     if conductor.phase is not Phase.OVER or conductor.progress is None:
         return []

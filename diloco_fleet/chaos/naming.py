@@ -74,23 +74,13 @@ def _order(slot: Slot) -> tuple[int, bool, str, int, int]:
 
 
 def with_names(sample: Sample, ids: Mapping[str, str]) -> Sample:
-    """Returns the sample with learners under their scenario names, omitting unknown learners.
-
-    Args:
-        sample: a sample keyed by learner id.
-        ids: scenario names by learner id.
-    """
+    """Renames the sample's learners by ``ids``, which has names by id. It omits unknown ones."""
     named = {ids[x]: seen for x, seen in sample.learners.items() if x in ids}
     return replace(sample, learners=named)
 
 
 def parse_named(texts: Mapping[str, str], ids: Mapping[str, str]) -> RunMetrics:
-    """Parses metrics and replaces learner ids with scenario names.
-
-    Args:
-        texts: journal content by writer. Learners are keyed by id.
-        ids: scenario names by learner id.
-    """
+    """Parses journals, given by writer, and renames the learners as `with_names` does."""
     metrics = parse_metrics({ids.get(writer, writer): text for writer, text in texts.items()})
     rounds = tuple(
         replace(

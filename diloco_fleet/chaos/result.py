@@ -12,6 +12,7 @@ from diloco_fleet.chaos.judge import Check, Figures, Verdict
 from diloco_fleet.chaos.record import Record
 from diloco_fleet.chaos.scenario import Scenario
 from diloco_fleet.report.markdown import escaped
+from diloco_fleet.report.text import markdown_table
 
 RESULT_NAME: Final = "chaos"
 """Base name of the result files."""
@@ -33,14 +34,8 @@ class Result:
     """The outcome of a scenario.
 
     Attributes:
-        scenario: the scenario that ran.
-        injector: the injector's name.
-        seed: the seed of the schedule.
-        verdict: the verdict.
         stopped: why the scenario ended early; empty if it did not.
         figures: measurements from the steady state to the end.
-        checks: all expectations and their outcomes.
-        records: the outcome of each injection.
         unhealed: a message for each fault that could not be healed.
         unreadable: a message for each part of the metrics that could not be read.
         begin: Unix time of the steady state, or of the start if the fleet never became steady.
@@ -142,20 +137,17 @@ def markdown(result: Result) -> str:
     lines += [f"**Loss spike** {escaped(what)}." for what in result.spikes]
     lines += [f"**Not healed**: {escaped(what)}." for what in result.unhealed]
     lines += [f"Not read: {escaped(what)}." for what in result.unreadable]
-    lines += ["", f"![Timeline]({RESULT_NAME}.png)", "", "| figure | |", "| --- | --- |"]
-    lines += [_cells(name, value) for name, value in figure_rows(result.figures)]
-    lines += ["", "| check | bound | found | |", "| --- | --- | --- | --- |"]
-    lines += [
-        _cells(
-            escaped(title), check.wanted, escaped(check.found), "yes" if check.holds else "**no**"
-        )
+    checks = [
+        (escaped(title), check.wanted, escaped(check.found), "yes" if check.holds else "**no**")
         for title, check in _title_checks(result)
     ]
-    lines += ["", "| fault | target | planned | injected | healed | merging | recovered | |"]
-    lines += ["| --- | --- | --- | --- | --- | --- | --- | --- |"]
-    lines += [_row(record) for record in result.records]
+    times = ("planned", "injected", "healed", "merging", "recovered")
     lines += [
         "",
+        f"![Timeline]({RESULT_NAME}.png)\n",
+        markdown_table(("figure", ""), figure_rows(result.figures)),
+        markdown_table(("check", "bound", "found", ""), checks),
+        markdown_table(("fault", "target", *times, ""), map(_row, result.records)),
         "Times are seconds since the fleet became steady. Merging: the global step advanced again, "
         "in a new term if the leader was killed. Recovered: every target contributes again and a "
         "standby is in sync. Recovery may be observed 2 s late.",
@@ -183,7 +175,7 @@ def _name_targets(record: Record) -> str:
     return " from ".join(", ".join(group) for group in record.targets) or record.target_text
 
 
-def _row(record: Record) -> str:
+def _row(record: Record) -> tuple[str, ...]:
     times = (
         record.injection.at_s,
         record.began_s,
@@ -193,12 +185,7 @@ def _row(record: Record) -> str:
     )
     shown = ["" if moment is None else f"{moment:.1f}" for moment in times]
     note = escaped(record.problem or record.held)
-    return _cells(record.fault.title, escaped(_name_targets(record)), *shown, note)
-
-
-def _cells(*texts: str) -> str:
-    """Formats a table row, replacing characters that would end a cell or the row."""
-    return f"| {' | '.join(' '.join(text.split()).replace('|', '/') for text in texts)} |"
+    return record.fault.title, escaped(_name_targets(record)), *shown, note
 
 
 def figure_rows(figures: Figures) -> list[tuple[str, str]]:

@@ -45,14 +45,7 @@ class Interruption:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Runtime:
-    """The runner's output, clock and stop request; replaced in tests.
-
-    Attributes:
-        echo: prints a line for the user.
-        wall: returns Unix time.
-        sleep: sleeps for a number of seconds.
-        interruption: the request to end the scenario.
-    """
+    """The runner's output, clock (Unix time) and stop request; replaced in tests."""
 
     echo: Callable[[str], None]
     wall: Callable[[], float] = time.time
@@ -68,17 +61,9 @@ def run_scenario(
     *,
     seed: int,
 ) -> tuple[Result, RunMetrics]:
-    """Runs a scenario on a running fleet. Heals all faults before it returns or raises.
+    """Runs a scenario with an injector that has been entered, and returns the result and metrics.
 
-    Args:
-        scenario: the scenario to run.
-        schedule: the injections drawn from the scenario.
-        injector: an injector that has been entered.
-        runtime: output, clock and stop request.
-        seed: the schedule's seed, which is stored in the result.
-
-    Returns:
-        The result and the fleet's metrics.
+    It heals all faults before it returns or raises. ``seed`` is only stored in the result.
     """
     conductor = Conductor(scenario=scenario, schedule=schedule, names=injector.names())
     begin = runtime.wall()

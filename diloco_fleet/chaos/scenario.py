@@ -23,6 +23,15 @@ from diloco_fleet.chaos.targets import (
 
 _LONGEST_S: Final = 7 * 86400.0
 _MAX_INJECTIONS: Final = 10_000
+_FAULT_RANGES: Final = {
+    **dict.fromkeys(("at_s", "first_s"), (0.0, _LONGEST_S)),
+    **dict.fromkeys(("mtbf_s", "duration_s", "resumes_s", "recovery_s"), (0.1, _LONGEST_S)),
+    "spare": (0, 1e6),
+    "delay_s": (0.001, 60.0),
+    "mbit_per_s": (0.001, 1e6),
+    "share": (1e-4, 0.9),
+    "offset_s": (-1e9, 1e9),
+}
 
 
 class FaultKind(StrEnum):
@@ -132,9 +141,13 @@ def _wrong(where: str, message: str) -> UsageError:
     return UsageError(Reason.CONFIG_INVALID, f"{where}: {message}")
 
 
-def _check_range(where: str, name: str, value: float, low: float, high: float) -> None:
-    if not low <= value <= high:
-        raise _wrong(where, f"{name} is {value:g}; must be between {low:g} and {high:g}")
+def _check_ranges(where: str, section: object, **ranges: tuple[float, float]) -> None:
+    """Checks the named fields of a section. One may be unset, or hold several numbers."""
+    for name, (low, high) in ranges.items():
+        given = getattr(section, name)
+        for value in given if isinstance(given, tuple) else (given,):
+            if value is not None and not low <= value <= high:
+                raise _wrong(where, f"{name} is {value:g}; must be between {low:g} and {high:g}")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -144,7 +157,6 @@ class Fault:
     Exactly one of ``at_s``, ``mtbf_s`` and ``on`` sets the timing.
 
     Attributes:
-        fault: the kind of fault.
         who: the target; see `targets`. Empty for partitions, and for Redis and snapshots.
         between: the two groups of a partition, each a comma-separated list of targets. ``rest``
             means all other processes.
@@ -186,6 +198,7 @@ class Fault:
         self._check_targets(where)
         self._check_when(where)
         self._check_figures(where)
+        _check_ranges(where, self, **_FAULT_RANGES)
         self._check_resuming(where)
 
     @property
@@ -286,17 +299,10 @@ class Fault:
             raise _wrong(where, "give one of at_s (times), mtbf_s (a mean) and on (an event)")
         if self.at_s and self.first_s:
             raise _wrong(where, "first_s has no effect with at_s; remove it")
-        for moment in self.at_s:
-            _check_range(where, "at_s", moment, 0.0, _LONGEST_S)
-        if self.mtbf_s is not None:
-            _check_range(where, "mtbf_s", self.mtbf_s, 0.1, _LONGEST_S)
         if self.on and self.on not in POINTS and self.on not in tuple(Event):
             raise _wrong(where, f"on is {self.on!r}; one of {', '.join([*Event, *sorted(POINTS)])}")
         if self.at_point and self.fault not in {FaultKind.KILL, FaultKind.FREEZE}:
             raise _wrong(where, "a fault point supports only kill and freeze")
-        _check_range(where, "spare", self.spare, 0, 1_000_000)
-        _check_range(where, "first_s", self.first_s, 0.0, _LONGEST_S)
-        _check_range(where, "recovery_s", self.recovery_s, 0.1, _LONGEST_S)
 
     def _check_figures(self, where: str) -> None:
         if self.at_once:
@@ -304,29 +310,20 @@ class Fault:
                 raise _wrong(where, "this fault is instantaneous; remove duration_s")
         elif self.duration_s is None:
             raise _wrong(where, "duration_s is missing; set how long the fault lasts")
-        else:
-            _check_range(where, "duration_s", self.duration_s, 0.1, _LONGEST_S)
         needed = _FIGURES.get(self.fault)
         for name in _FIGURES.values():
             if getattr(self, name) is not None and name != needed:
                 raise _wrong(where, f"{name} has no effect on this fault; remove it")
         if needed is not None and getattr(self, needed) is None:
             raise _wrong(where, f"{needed} is missing")
-        bounds = {"delay_s": (0.001, 60.0), "mbit_per_s": (0.001, 1e6), "share": (1e-4, 0.9)}
-        for name, (low, high) in bounds.items():
-            if getattr(self, name) is not None:
-                _check_range(where, name, getattr(self, name), low, high)
-        if self.offset_s is not None:
-            _check_range(where, "offset_s", self.offset_s, -1e9, 1e9)
-            if not self.offset_s:
-                raise _wrong(where, "offset_s must not be 0")
+        if self.offset_s == 0:
+            raise _wrong(where, "offset_s must not be 0")
 
     def _check_resuming(self, where: str) -> None:
         if self.resumes_s is None:
             return
         if self.duration_s is None:
             raise _wrong(where, "resumes_s needs a fault that lasts; use recovery_s")
-        _check_range(where, "resumes_s", self.resumes_s, 0.1, _LONGEST_S)
         if self.resumes_s >= self.duration_s:
             raise _wrong(where, "the fault must outlast resumes_s; raise duration_s")
 
@@ -364,9 +361,8 @@ class Hypothesis:
     loss_spikes: int | None = None
 
     def __post_init__(self) -> None:
-        for name, bound in self.asked.items():
-            is_share = name in {"uptime", "goodput", "participation", "measured_h"}
-            _check_range("steady", name, bound, 0.0, 1.0 if is_share else _LONGEST_S)
+        shares = dict.fromkeys(("uptime", "goodput", "participation", "measured_h"), (0.0, 1.0))
+        _check_ranges("steady", self, **dict.fromkeys(self.asked, (0.0, _LONGEST_S)) | shares)
         if not self.asked:
             raise _wrong("steady", "no query is given; add one, such as rounds_lost = 0")
 
@@ -390,8 +386,7 @@ class AbortWhen:
     learners_below: int = 0
 
     def __post_init__(self) -> None:
-        _check_range("abort", "without_merging_s", self.without_merging_s, 1.0, _LONGEST_S)
-        _check_range("abort", "learners_below", self.learners_below, 0, 1_000_000)
+        _check_ranges("abort", self, without_merging_s=(1, _LONGEST_S), learners_below=(0, 1e6))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -413,9 +408,9 @@ class FleetShape:
     settings: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
-        _check_range("fleet", "learners", self.learners, 1, 256)
-        _check_range("fleet", "shards", self.shards, 1, MAX_SHARDS)
-        _check_range("fleet", "sites", self.sites, 0, self.learners)
+        _check_ranges(
+            "fleet", self, learners=(1, 256), shards=(1, MAX_SHARDS), sites=(0, self.learners)
+        )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -423,13 +418,8 @@ class Scenario:
     """An experiment on a fleet.
 
     Attributes:
-        name: the scenario's name.
         about: a one-sentence description.
         duration_s: faults begin within this time. Those still active are healed at its end.
-        faults: the faults to inject.
-        steady: the hypothesis to check.
-        abort: the abort conditions.
-        fleet: the fleet to start.
         ready_s: maximum wait for a steady fleet at the start.
         settle_s: maximum wait for recovery at the end.
     """
@@ -448,9 +438,8 @@ class Scenario:
         where = f"scenario {self.name}"
         if not math.isfinite(self.duration_s):
             raise _wrong(where, "it has no end: duration_s must be a number of seconds")
-        _check_range(where, "duration_s", self.duration_s, 1.0, _LONGEST_S)
-        _check_range(where, "ready_s", self.ready_s, 1.0, _LONGEST_S)
-        _check_range(where, "settle_s", self.settle_s, 1.0, _LONGEST_S)
+        lasting = (1.0, _LONGEST_S)
+        _check_ranges(where, self, duration_s=lasting, ready_s=lasting, settle_s=lasting)
         for fault in self.faults:
             late = [moment for moment in (*fault.at_s, fault.first_s) if moment >= self.duration_s]
             if late:

@@ -27,7 +27,7 @@ from typing import Any, Final
 
 from decoupled_diloco.config import spellings
 from decoupled_diloco.config.loading import refuse_unknown
-from decoupled_diloco.config.tables import from_table
+from decoupled_diloco.config.tables import from_table, merged
 from decoupled_diloco.config.text_files import parse_toml, read_text
 from decoupled_diloco.errors import Reason, UsageError
 from diloco_fleet.chaos.scenario import (
@@ -62,11 +62,7 @@ _TABLES: Final = ("fleet", "steady", "abort")
 
 
 def load_scenario(name: str, *, short: bool = False) -> Scenario:
-    """Reads a scenario.
-
-    Args:
-        name: the name of a shipped scenario, or a path that ends in ``.toml``.
-        short: whether to use the short form.
+    """Reads a shipped scenario by its name, or a path that ends in ``.toml``.
 
     Raises:
         UsageError: CONFIG_UNKNOWN_KEY for an unknown name or key, with the closest match.
@@ -88,14 +84,7 @@ def load_scenario(name: str, *, short: bool = False) -> Scenario:
 
 
 def parse_scenario(text: str, name: str, *, where: str, short: bool = False) -> Scenario:
-    """Parses the TOML of a scenario; see `load_scenario`.
-
-    Args:
-        text: the file's content.
-        name: the scenario's name.
-        where: how error messages name the file.
-        short: whether to use the short form.
-    """
+    """Parses the TOML of a scenario, which errors call ``where``. See `load_scenario`."""
     try:
         document = parse_toml(text)
     except ValueError as error:
@@ -105,7 +94,7 @@ def parse_scenario(text: str, name: str, *, where: str, short: bool = False) -> 
     changes = _table(document.pop(_SHORT, {}), f"{where}, [short]")
     refuse_unknown(changes, [*_TOP, *_TABLES], f"{where}, [short]", "key")
     if short:
-        document = _merged(document, changes)
+        document = merged(document, changes)
     if "duration_s" not in document:
         raise UsageError(
             Reason.CONFIG_INVALID,
@@ -149,14 +138,6 @@ def _table(value: object, where: str) -> Table:
     if not isinstance(value, dict):
         raise UsageError(Reason.CONFIG_INVALID, f"{where} must be a table")
     return value
-
-
-def _merged(base: Mapping[str, Any], changes: Mapping[str, Any]) -> Table:
-    merged = dict(base)
-    for key, value in changes.items():
-        both = isinstance(base.get(key), dict) and isinstance(value, dict)
-        merged[key] = _merged(base[key], value) if both else value
-    return merged
 
 
 def _build[T](cls: type[T], table: Mapping[str, Any], where: str) -> T:

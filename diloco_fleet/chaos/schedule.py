@@ -29,10 +29,6 @@ def draw_schedule(scenario: Scenario, seed: int) -> tuple[Injection, ...]:
 
     Each fault has its own random generator, so changing one fault does not move the others. Times
     drawn from ``mtbf_s`` form a Poisson process.
-
-    Args:
-        scenario: the scenario whose faults are scheduled.
-        seed: determines all times and targets.
     """
     drawn: list[tuple[float, int, float]] = []
     for index, fault in enumerate(scenario.faults):

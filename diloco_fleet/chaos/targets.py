@@ -190,11 +190,7 @@ def resolve_groups(
     If one target of a group has no match, the whole group is empty. A partial group would be a
     smaller fault than planned.
 
-    Args:
-        groups: targets, each checked by `check_target`.
-        names: see `resolve_target`.
-        leader: see `resolve_target`.
-        pick: see `resolve_target`.
+    The other arguments are those of `resolve_target`.
     """
     found: list[dict[int, tuple[str, ...]]] = [{} for _ in groups]
     taken: set[str] = set()

@@ -26,12 +26,7 @@ _END_S: Final = 10.0
 
 
 class Watch:
-    """Polls every synchronizer in the background. Use as a context manager.
-
-    Args:
-        addresses: synchronizer addresses by name.
-        security: how connections are protected.
-    """
+    """Polls synchronizers, given by name, in the background. Use as a context manager."""
 
     def __init__(self, addresses: Mapping[str, str], security: Security = PLAINTEXT) -> None:
         self._addresses = addresses

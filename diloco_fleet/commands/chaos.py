@@ -3,7 +3,7 @@
 import os
 import signal
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass, replace
 from datetime import datetime
@@ -209,7 +209,7 @@ def _run_all(
         if is_all and not fleet.is_new:
             runtime.echo(f"{', '.join(ON_FILES)}: skipped, because they disturb the fleet's files")
             loaded = [x for x in loaded if x.name not in ON_FILES]
-            loaded = _applicable(loaded, begin(loaded[0], 0).injector, runtime.echo)
+            loaded = list(_applicable(loaded, begin(loaded[0], 0).injector))
         # Validate every scenario before the first one begins.
         for scenario in loaded:
             _refuse(begin(scenario, 0))
@@ -277,20 +277,14 @@ class _Experiment:
     folder: Path
 
 
-def _applicable(
-    scenarios: list[Scenario], injector: Injector, echo: Callable[[str], None]
-) -> list[Scenario]:
+def _applicable(scenarios: list[Scenario], injector: Injector) -> Iterator[Scenario]:
     """Leaves out those that the fleet does not suit. Closes the injector, which started nothing."""
-    kept = []
-    try:
+    with closing(injector):
         for scenario in scenarios:
             if why := _why_skipped(scenario, injector):
-                echo(f"{scenario.name}: skipped, because {why}")
+                _echo(f"{scenario.name}: skipped, because {why}")
             else:
-                kept.append(scenario)
-    finally:
-        injector.__exit__()
-    return kept
+                yield scenario
 
 
 def _why_skipped(scenario: Scenario, injector: Injector) -> str:
@@ -307,11 +301,9 @@ def _refuse(experiment: _Experiment) -> None:
     """Raises if the experiment cannot run. Closes the injector, which has started nothing."""
     scenario = experiment.scenario
     seed = experiment.seed
-    try:
-        refuse_impossible(experiment.injector, scenario)
-        experiment.injector.check_machine()
-    finally:
-        experiment.injector.__exit__()
+    with closing(experiment.injector) as injector:
+        refuse_impossible(injector, scenario)
+        injector.check_machine()
     if not experiment.schedule:
         raise UsageError(
             Reason.CONFIG_INVALID,

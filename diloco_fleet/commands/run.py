@@ -515,10 +515,7 @@ def _stop_signals(stop: Callable[[], None], hang_up: Callable[[], None]) -> Iter
 def finish(files: RunFiles, screen: Screen, outcome: str) -> None:
     """Writes the report and shows its summary. A failure is shown, not raised.
 
-    Args:
-        files: the run directory.
-        screen: shows the messages.
-        outcome: how the run ended. Interrupting the report does not change it.
+    Interrupting the report does not change the run's ``outcome``.
     """
     screen.show("writing the report")
     try:

@@ -62,10 +62,7 @@ class _Target:
 def check_shards(leader: Leader, status: GetStatusResponse, run: RunSettings) -> list[Finding]:
     """Returns one finding per shard. None is a failure, because a learner can join regardless.
 
-    Args:
-        leader: the leader.
-        status: its status; empty if these credentials may not read it.
-        run: settings of the run.
+    The leader's ``status`` is empty if these credentials may not read it.
     """
     targets = list(_targets("the leader", status)) or [
         _Target(f"shard {number} of the leader", address)
@@ -147,9 +144,7 @@ class Candidate:
 def examine(candidate: Candidate, probe_s: float) -> list[Finding]:
     """Returns at least one finding of every check, in their order.
 
-    Args:
-        candidate: the process to check for.
-        probe_s: duration of the bandwidth test in each direction, seconds; 0 skips it.
+    The bandwidth test takes ``probe_s`` seconds in each direction; 0 skips it.
     """
     found = list(_Examination(candidate, probe_s).findings())
     ordered = []
@@ -305,12 +300,7 @@ def check_bandwidth(
 ) -> Finding:
     """Whether all fragments cross within H inner steps, and the largest within tau of them.
 
-    Args:
-        way: UPLOAD or DOWNLOAD.
-        bytes_per_s: as measured.
-        run: the run's settings.
-        layout: None where no model is known.
-        step_s: time of an inner step; None where it is not known.
+    ``way`` is UPLOAD or DOWNLOAD. The layout and the time of a step are None if unknown.
     """
     detail = f"{bytes_per_s * 8e-6:,.1f} Mbit/s"
     values = {"bytes_per_s": bytes_per_s}

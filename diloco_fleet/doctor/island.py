@@ -41,15 +41,9 @@ _REMEDY: Final = (
 
 
 class Meeting:
-    """Opens the store on node 0, and connects to it elsewhere.
-
-    Args:
-        nodes: the island's nodes.
-        wait_s: seconds to wait for another node, each time.
+    """Opens the store on node 0, and connects to it elsewhere. Each wait takes up to ``wait_s``.
 
     Attributes:
-        nodes: as given.
-        wait_s: as given.
         address: where this node reaches the store.
 
     Raises:
@@ -170,10 +164,7 @@ class _Outcome(NamedTuple):
 def examine_island(nodes: Nodes, device: str, wait_s: float) -> list[Finding]:
     """Meets the other nodes, which must make the same call, and returns `check_group`'s findings.
 
-    Args:
-        nodes: the island's nodes.
-        device: as for ``resolve_device``. Only its type counts.
-        wait_s: seconds to wait for another node.
+    Only the type of ``device`` counts.
     """
     try:
         kind = "cuda" if resolve_device(device).type == "cuda" else "cpu"

@@ -8,24 +8,16 @@ from decoupled_diloco.telemetry.journal import Journal
 
 
 class FleetJournal(Journal):
-    """Records fleet events and shows them to the user.
-
-    Args:
-        path: the JSONL file; appended to.
-        warn: shows one message, without recording it.
-    """
+    """Records fleet events and shows them to the user. ``warn`` shows one without recording it."""
 
     def __init__(self, path: Path, warn: Callable[[str], None]) -> None:
         super().__init__(path, time.time)
         self.warn = warn
 
     def record(self, kind: str, message: str = "", **values: object) -> None:
-        """Records one event. A full disk does not raise.
+        """Records an event with JSON values, and shows its message if it has one.
 
-        Args:
-            kind: stable name of the event.
-            message: text to show; empty shows nothing.
-            **values: fields of the event, as JSON values.
+        A full disk does not raise.
         """
         if message:
             self.warn(message)

@@ -54,13 +54,9 @@ class Plan:
     """The processes of a fleet.
 
     Attributes:
-        files: the run directory.
-        run_id: id of the run.
         addresses: host:port of each synchronizer.
-        synchronizers: the synchronizer processes.
         evaluator: the evaluator process; None if the learners run a user's command.
         evaluate_command: the user's evaluation script; None without one.
-        learners: the learner processes, by index.
         shards: the shard processes of each synchronizer, by its name; none with ``--shards 1``.
         relays: the relay process of each site.
         redis: the Redis that holds the leader lease; None without a standby.
@@ -106,11 +102,8 @@ class _Planner:
     """Builds the command and environment of each process.
 
     Attributes:
-        resolved: all settings.
-        files: the run directory.
         environment: environment of every process.
         faults: fault-point script for tests; empty if there is none.
-        log_format: format of the logs.
     """
 
     resolved: Resolved
@@ -335,9 +328,14 @@ def check_machine(resolved: Resolved, environ: Mapping[str, str]) -> None:
 
 
 def _devices(resolved: Resolved) -> list[str]:
-    """The device of each learner."""
-    device = resolved.fleet.value.device
-    return [learner_device(device, index) for index in range(resolved.run.value.num_learners)]
+    """Returns each learner's device; learner i of a GPU machine uses ``cuda:(i mod n)``."""
+    name = resolved.fleet.value.device
+    indices = range(resolved.run.value.num_learners)
+    if name == "cpu":
+        return [name for _ in indices]
+    from learner_client.train.device import resolve_device
+
+    return [str(resolve_device(name, index)) for index in indices]
 
 
 def make_plan(
@@ -466,10 +464,7 @@ _claims: Final[deque[int]] = deque()
 
 
 def free_ports(*ports: int) -> list[int]:
-    """Returns distinct free ports on the loopback interface.
-
-    Args:
-        *ports: the ports wanted; 0 for any.
+    """Returns distinct free ports on the loopback interface: those wanted, or any for a 0.
 
     Raises:
         UsageError: PORT_IN_USE.
@@ -516,16 +511,3 @@ def _probe(probes: ExitStack, port: int) -> int:
             port=port,
         ) from error
     return int(probe.getsockname()[1])
-
-
-def learner_device(name: str, index: int) -> str:
-    """Returns the device of a learner; learner i of a GPU machine uses ``cuda:(i mod n)``.
-
-    Raises:
-        UsageError: CONFIG_INVALID for an invalid name, DEVICE_UNAVAILABLE for a missing device.
-    """
-    if name == "cpu":
-        return name
-    from learner_client.train.device import resolve_device
-
-    return str(resolve_device(name, index))

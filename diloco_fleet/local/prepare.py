@@ -134,7 +134,7 @@ def check_stores(files: RunFiles, resolved: Resolved) -> None:
 
     trainer_json = "" if resolved.command else resolved.trainer.value.to_json()
     run = dataclasses.replace(resolved.run.value, trainer_json=trainer_json)
-    for store in (files.store_of(0), files.store_of(1)):
+    for store in files.stores:
         try:
             check_settings(store, run)
         except DilocoError as error:

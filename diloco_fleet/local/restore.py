@@ -52,7 +52,7 @@ def resume_from(
 
     snapshots = snapshots or files.snapshots
     # Restore the standby's store too: both must agree before either leads.
-    stores = [x for x in (files.store_of(0), files.store_of(1)) if presence.exists(x)]
+    stores = [x for x in files.stores if presence.exists(x)]
     if not any(map(uid_at, stores)) and not complete_snapshots(snapshots):
         raise UsageError(
             Reason.SNAPSHOT_NOT_FOUND,
@@ -98,7 +98,7 @@ def branch_from(
             f"the branch would begin after {num_tokens:,} tokens and end at {run.total_tokens:,}; "
             "give a higher --total-tokens, which counts the parent's",
         )
-    stores = [x for x in (files.store_of(0), files.store_of(1)) if presence.exists(x)]
+    stores = [x for x in files.stores if presence.exists(x)]
     own = fleet.snapshots or files.snapshots
     result = branch_stores(
         stores,

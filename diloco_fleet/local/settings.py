@@ -220,8 +220,7 @@ class FleetSettings(LauncherSettings):
     def slow_factors(self, num_learners: int | None = None) -> dict[int, float]:
         """Returns the share of its speed at which each slow learner runs, by index.
 
-        Args:
-            num_learners: planned learners, to check the indices against.
+        With ``num_learners``, it also checks the indices.
 
         Raises:
             UsageError: CONFIG_INVALID.
@@ -519,7 +518,7 @@ def begun_in(files: RunFiles) -> dict[str, Any]:
     # Imported late, because only an existing run needs the store.
     from synchronizer_server.store.stored_settings import stored_settings
 
-    for store in (files.store_of(0), files.store_of(1)):
+    for store in files.stores:
         with contextlib.suppress(DilocoError):  # Damage is left to the synchronizer.
             if stored := stored_settings(store):
                 return {x: stored[x] for x in OF_STORES if x in stored}

@@ -49,11 +49,7 @@ class RedisPlan:
 
 
 def find_redis_server(environ: Mapping[str, str], *, otherwise: str) -> str:
-    """Returns the path of redis-server.
-
-    Args:
-        environ: its ``PATH`` is searched.
-        otherwise: what the user can do instead of installing it, for the error.
+    """Returns the path of redis-server. ``otherwise`` says what to do instead of installing it.
 
     Raises:
         UsageError: CONFIG_INVALID, with installation instructions.

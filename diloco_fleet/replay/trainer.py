@@ -121,12 +121,7 @@ class _LeasedWindows:
 
 @dataclass(frozen=True, slots=True)
 class ShippedTrainer:
-    """The shipped trainer as a `Trainer`.
-
-    Attributes:
-        setup: settings, corpus and shape of the model.
-        device: where the learners compute.
-    """
+    """The shipped trainer as a `Trainer`, whose learners compute on ``device``."""
 
     setup: Setup
     device: str = "cpu"

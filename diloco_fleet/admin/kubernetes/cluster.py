@@ -2,7 +2,7 @@
 
 import base64
 import json
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, Final
 from urllib.parse import quote
@@ -23,13 +23,13 @@ ROLE: Final = "app.kubernetes.io/component"
 
 _COMMAND_S: Final = 30.0
 _GROUPS: Final = {
-    "statefulsets": "apis/apps",
-    "jobs": "apis/batch",
-    "networkpolicies": "apis/networking.k8s.io",
-    "leases": "apis/coordination.k8s.io",
-    "selfsubjectaccessreviews": "apis/authorization.k8s.io",
+    "statefulsets": "apps",
+    "jobs": "batch",
+    "networkpolicies": "networking.k8s.io",
+    "leases": "coordination.k8s.io",
+    "selfsubjectaccessreviews": "authorization.k8s.io",
 }
-_OUTSIDE_NAMESPACES: Final = ("nodes", "selfsubjectaccessreviews")
+_OUTSIDE_NAMESPACES: Final = ("namespaces", "nodes", "selfsubjectaccessreviews")
 
 
 def open_cluster(namespace: str, context: str = "") -> Cluster:
@@ -40,7 +40,7 @@ def open_cluster(namespace: str, context: str = "") -> Cluster:
     """
     cluster = Cluster(Kubectl(namespace, context), namespace, context)
     try:
-        cluster.may("get", "pods")
+        cluster.may("get pods")
     except DilocoError as error:
         cluster.close()
         advice = "" if context else "; set KUBECONFIG, or give --context"
@@ -94,20 +94,8 @@ class Cluster:
             {**found, "kind": kind}
             for kind in ("StatefulSet", "Job")
             for found in self.items(f"{kind.lower()}s")
-            if labels_of_pods(found).get(key) == value
+            if labels_of(found["spec"]["template"]).get(key) == value
         ]
-
-    def policies(self) -> list[Object]:
-        """Every NetworkPolicy of the namespace."""
-        return self.items("networkpolicies")
-
-    def node(self, name: str) -> Object:
-        """A node."""
-        return self.call("GET", f"nodes/{name}")
-
-    def nodes(self, selector: str) -> list[Object]:
-        """Nodes, by labels."""
-        return self.items("nodes", selector)
 
     def secret(self, name: str) -> dict[str, bytes]:
         """The contents of a Secret by key; empty if it is missing."""
@@ -116,23 +104,13 @@ class Cluster:
             data = self.call("GET", f"secrets/{name}").get("data") or {}
         return {key: base64.b64decode(value) for key, value in data.items()}
 
-    def may(
-        self, verb: str, resource: str, *, group: str = "", only: str = "", whole: bool = False
-    ) -> bool:
-        """Returns whether the current credentials permit an operation.
-
-        Args:
-            verb: get, create, ...
-            resource: such as ``pods``, or ``pods/exec``.
-            group: the API group.
-            only: the name of a single object; empty for any.
-            whole: True for cluster-scoped resources.
-        """
-        kind, _, sub = resource.partition("/")
-        attributes = {
-            "verb": verb, "resource": kind, "subresource": sub, "group": group, "name": only
-        }  # fmt: skip
-        if not whole:
+    def may(self, right: str) -> bool:
+        """Whether the credentials permit ``VERB RESOURCE [NAME]``, as in ``create pods/exec``."""
+        verb, resource, *name = right.split()
+        kind, _, part = resource.partition("/")
+        attributes = {"verb": verb, "resource": kind, "subresource": part, "name": "".join(name)}
+        attributes["group"] = _GROUPS.get(kind, "")
+        if kind not in _OUTSIDE_NAMESPACES:
             attributes["namespace"] = self.namespace
         body = {
             "apiVersion": "authorization.k8s.io/v1",
@@ -140,6 +118,11 @@ class Cluster:
             "spec": {"resourceAttributes": attributes},
         }
         return bool(self.call("POST", "selfsubjectaccessreviews", body)["status"].get("allowed"))
+
+    def refusal(self, rights: Iterable[str], remedy: str = "see k8s/examples/chaos") -> str:
+        """Names those of the rights that `may` denies; empty if there are none."""
+        lacking = ", ".join(right for right in rights if not self.may(right))
+        return lacking and f"no permission to {lacking} in {self.where}; {remedy}"
 
     # -- changing ---------------------------------------------------------------------------------
 
@@ -158,12 +141,7 @@ class Cluster:
         self.call("PATCH", f"pods/{name}/ephemeralcontainers", patch, query=query)
 
     def delete_pod(self, pod: Object, *, grace_s: int | None = None) -> None:
-        """Deletes a pod, unless another pod has taken its name.
-
-        Args:
-            pod: the pod to delete.
-            grace_s: the grace period; None for the pod's own.
-        """
+        """Deletes a pod, unless another has taken its name. The grace defaults to the pod's."""
         options: Object = {"preconditions": {"uid": pod["metadata"]["uid"]}}
         if grace_s is not None:
             options["gracePeriodSeconds"] = grace_s
@@ -184,26 +162,10 @@ class Cluster:
         }
         self.call("POST", f"pods/{meta['name']}/eviction", eviction)
 
-    def patch_stateful_set(self, name: str, patch: Object) -> None:
-        """Changes a StatefulSet."""
-        self.call("PATCH", f"statefulsets/{name}", patch)
-
-    def patch_node(self, name: str, patch: Object) -> None:
-        """Changes a node."""
-        self.call("PATCH", f"nodes/{name}", patch)
-
-    def create_policy(self, policy: Object) -> None:
-        """Creates a NetworkPolicy."""
-        self.call("POST", "networkpolicies", policy)
-
     def delete_policy(self, name: str) -> None:
         """Deletes a NetworkPolicy; one that is gone already is no error."""
         with may_be_gone():
             self.call("DELETE", f"networkpolicies/{name}")
-
-    def lease(self, name: str) -> Object:
-        """A Lease."""
-        return self.call("GET", f"leases/{name}")
 
     def write_lease(self, lease: Object) -> Object:
         """Creates a Lease, or replaces it at its resource version. Returns the stored Lease.
@@ -214,14 +176,6 @@ class Cluster:
         if "resourceVersion" in lease["metadata"]:
             return self.call("PUT", f"leases/{lease['metadata']['name']}", lease)
         return self.call("POST", "leases", lease)
-
-    def delete_lease(self, lease: Object) -> None:
-        """Deletes a Lease if it has not changed since it was read."""
-        meta = lease["metadata"]
-        options = {
-            "preconditions": {"uid": meta["uid"], "resourceVersion": meta["resourceVersion"]}
-        }
-        self.call("DELETE", f"leases/{meta['name']}", options)
 
     # -- inside a pod -----------------------------------------------------------------------------
 
@@ -252,7 +206,8 @@ class Cluster:
         """Makes a request for a path such as ``pods/NAME``, and returns the answer."""
         resource = path.partition("/")[0]
         scope = "" if resource in _OUTSIDE_NAMESPACES else f"namespaces/{self.namespace}/"
-        url = quote(f"/{_GROUPS.get(resource, 'api')}/v1/{scope}{path}")
+        api = f"apis/{_GROUPS[resource]}" if resource in _GROUPS else "api"
+        url = quote(f"/{api}/v1/{scope}{path}")
         answer = self.kubectl.request(self._in_context(path), method, f"{url}?{query}", body)
         found: Object = json.loads(answer)
         return found
@@ -271,12 +226,6 @@ def may_be_gone() -> Iterator[None]:
             raise
 
 
-def labels_of_pods(workload: Object) -> dict[str, str]:
-    """The labels of the pods that a workload starts."""
-    labels: dict[str, str] = workload["spec"]["template"].get("metadata", {}).get("labels") or {}
-    return labels
-
-
 def grpc_port(pod: Object) -> int:
     """Returns the port of a synchronizer's pod.
 
@@ -286,6 +235,33 @@ def grpc_port(pod: Object) -> int:
     ports = [port for x in pod["spec"]["containers"] for port in x.get("ports") or ()]
     found = [int(port["containerPort"]) for port in ports if port.get("name") == "grpc"]
     if not found:
-        name = pod["metadata"]["name"]
-        raise DilocoError(Reason.TARGET_NOT_FOUND, f"{name} has no port that is called grpc")
+        raise DilocoError(
+            Reason.TARGET_NOT_FOUND, f"{name_of(pod)} has no port that is called grpc"
+        )
     return found[0]
+
+
+def name_of(found: Object) -> str:
+    """The name of an object."""
+    return str(found["metadata"]["name"])
+
+
+def labels_of(found: Object) -> dict[str, str]:
+    """The labels of an object."""
+    return dict(found.get("metadata", {}).get("labels") or {})
+
+
+def has_condition(found: Object, *kinds: str) -> bool:
+    """Whether one of these conditions, such as ``Ready``, holds for an object."""
+    conditions = (found.get("status") or {}).get("conditions") or ()
+    return any(x["type"] in kinds and x["status"] == "True" for x in conditions)
+
+
+def is_over(pod: Object) -> bool:
+    """Whether a pod has terminated."""
+    return pod.get("status", {}).get("phase") in {"Succeeded", "Failed"}
+
+
+def completion_index(pod: Object) -> int:
+    """A pod's index in its Job; 0 for a pod of a StatefulSet."""
+    return int(labels_of(pod).get("batch.kubernetes.io/job-completion-index", 0))

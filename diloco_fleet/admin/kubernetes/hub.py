@@ -7,10 +7,17 @@ from pathlib import Path
 from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
-from diloco_fleet.admin.kubernetes.cluster import FLEET, ROLE, Cluster, grpc_port, open_cluster
+from diloco_fleet.admin.kubernetes.cluster import (
+    FLEET,
+    ROLE,
+    Cluster,
+    grpc_port,
+    name_of,
+    open_cluster,
+)
 from diloco_fleet.admin.kubernetes.forward import Forward
 
-_RIGHTS: Final = (("list", "pods"), ("get", "pods"), ("create", "pods/portforward"))
+_RIGHTS: Final = ("list pods", "get pods", "create pods/portforward")
 _OPERATOR: Final = "operator-tls"
 
 
@@ -82,14 +89,10 @@ def copy_operator(clusters: Iterable[Cluster], warn: Callable[[str], None], fold
 
 
 def _synchronizer_ports(cluster: Cluster) -> dict[str, int]:
-    if lacking := [" ".join(right) for right in _RIGHTS if not cluster.may(*right)]:
-        raise UsageError(
-            Reason.PERMISSION_DENIED,
-            f"no permission to {' or '.join(lacking)} in {cluster.where}; ask for it, or give the "
-            "synchronizers' --address",
-        )
+    if why := cluster.refusal(_RIGHTS, "ask for it, or give the synchronizers' --address"):
+        raise UsageError(Reason.PERMISSION_DENIED, why)
     pods = cluster.pods(f"{FLEET},{ROLE}=synchronizer")
-    return {pod["metadata"]["name"]: grpc_port(pod) for pod in pods}
+    return {name_of(pod): grpc_port(pod) for pod in pods}
 
 
 def _not_found(namespace: str, contexts: Sequence[str]) -> UsageError:

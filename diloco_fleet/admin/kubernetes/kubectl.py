@@ -21,13 +21,9 @@ _TETHERED: Final = 'exec 3<&0; (read _ <&3; kill 0) >/dev/null 2>&1 & exec "$@" 
 
 
 class Kubectl:
-    """One context and namespace. Close it after use.
+    """A namespace in a kubeconfig context, which is empty for the current one. Close it after use.
 
     Requests go through one ``kubectl proxy`` on a private socket, so credentials are fetched once.
-
-    Args:
-        namespace: the fleet's namespace.
-        context: the kubeconfig context; empty for the current one.
 
     Raises:
         UsageError: ENGINE_UNAVAILABLE if kubectl is missing or knows no such cluster.

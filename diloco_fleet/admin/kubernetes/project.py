@@ -1,14 +1,14 @@
 """Reads clusters.yaml, which says where `diloco up` installs the chart, and with which values."""
 
-from collections.abc import Mapping
 from contextlib import ExitStack, closing
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 import yaml
 
 from decoupled_diloco import presence
+from decoupled_diloco.config.tables import merged
 from decoupled_diloco.config.text_files import read_text
 from decoupled_diloco.errors import Reason, UsageError
 from diloco_fleet.admin.kubernetes.cluster import NAMESPACE, Object, open_cluster
@@ -63,7 +63,7 @@ def open_releases(file: Path, stack: ExitStack) -> list[Release]:
         files = [file.parent / path for path in (*project.values, *place.values)]
         stated: Object = {}
         for path in files:
-            stated = _merged(stated, _read(path))
+            stated = merged(stated, _read(path))  # as Helm combines its files
         cluster = stack.enter_context(closing(open_cluster(place.namespace, place.context)))
         chart = (file.parent / project.chart).absolute()
         releases.append(Release(cluster, project.release, chart, files, stated, datacenter=name))
@@ -88,15 +88,6 @@ def _give_roles(releases: list[Release]) -> None:
                 f"`datacenters` in the values lacks {site.datacenter}; add its number of learners",
             )
         site.added = {"role": "datacenter", "datacenter": site.datacenter, "datacenters": counts}
-
-
-def _merged(base: Mapping[str, Any], other: Mapping[str, Any]) -> Object:
-    """Returns ``base`` with ``other`` on top, as Helm combines its files."""
-    result = dict(base)
-    for key, value in other.items():
-        are_maps = isinstance(value, dict) and isinstance(result.get(key), dict)
-        result[key] = _merged(result[key], value) if are_maps else value
-    return result
 
 
 def _read(path: Path) -> Object:

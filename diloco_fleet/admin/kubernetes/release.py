@@ -61,7 +61,7 @@ class Release:
         """Installs or upgrades to the project's values, and returns the chart's warnings."""
         flags = ["--install", "--reset-values", *(f"--values={file}" for file in self.files)]
         # Helm fails without this right, even if the namespace exists.
-        if self.cluster.may("create", "namespaces", whole=True):
+        if self.cluster.may("create namespaces"):
             flags.append("--create-namespace")
         return re.findall(r"(?m)^WARNING.*(?:\n.+)*", self._upgrade(flags, self.added | values))
 

@@ -9,11 +9,19 @@ from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.text import printable
-from diloco_fleet.admin.kubernetes.cluster import FLEET, ROLE, Cluster, Object
+from diloco_fleet.admin.kubernetes.cluster import (
+    FLEET,
+    ROLE,
+    Cluster,
+    Object,
+    completion_index,
+    has_condition,
+    is_over,
+    name_of,
+)
 
 _POLL_S: Final = 2.0
 _FIRST_LEARNER: Final = f"{ROLE}=learner,decoupled-diloco/learner-index=0"
-_INDEX: Final = "batch.kubernetes.io/job-completion-index"
 _NO_IMAGE: Final = ("ImagePullBackOff", "InvalidImageName", "ErrImageNeverPull")
 _MAX_FAILURES: Final = 2
 """One failed pod may be bad luck, such as a checkpoint that its predecessor still holds."""
@@ -23,12 +31,7 @@ _RECORDING_S: Final = 30.0
 
 @dataclass(frozen=True)
 class Waiter:
-    """Polls clusters.
-
-    Attributes:
-        timeout_s: the limit of each wait.
-        echo: shows progress.
-    """
+    """Polls clusters, for at most ``timeout_s`` in each wait, and shows its progress."""
 
     timeout_s: float
     echo: Callable[[str], None]
@@ -77,16 +80,11 @@ class Waiter:
 
     def until_stopped(self, cluster: Cluster) -> None:
         """Waits until the learners and the evaluator have saved their state and ended."""
-
-        def is_stopped() -> bool:
-            pods = [
-                x
-                for role in ("learner", "evaluator")
-                for x in cluster.pods(f"{FLEET},{ROLE}={role}")
-            ]
-            return all(pod["status"].get("phase") in {"Succeeded", "Failed"} for pod in pods)
-
-        self.until(is_stopped, f"the learners and the evaluator to stop in {cluster.where}")
+        selectors = [f"{FLEET},{ROLE}={role}" for role in ("learner", "evaluator")]
+        self.until(
+            lambda: all(is_over(pod) for x in selectors for pod in cluster.pods(x)),
+            f"the learners and the evaluator to stop in {cluster.where}",
+        )
 
     def until_first_step(self, cluster: Cluster, job: str, hub: Cluster) -> str:
         """Waits until the learner of a Job is ready, which takes a step, or its run is complete.
@@ -106,7 +104,7 @@ class Waiter:
         if any(map(_steps, pods)):
             return "training"
         found = cluster.call("GET", f"jobs/{job}")
-        if _has(found, "Complete"):
+        if has_condition(found, "Complete"):
             if _is_finished(hub):
                 return "the run is complete"
             ended_at.append(time.monotonic())
@@ -114,13 +112,16 @@ class Waiter:
         if ended_at and ended_at[-1] - ended_at[0] >= _RECORDING_S:
             why = "its command has ended, or it was drained"
         failures = found.get("status", {}).get("failed", 0)
-        if _has(found, "Failed") or failures >= _MAX_FAILURES * found["spec"]["parallelism"]:
+        if (
+            has_condition(found, "Failed")
+            or failures >= _MAX_FAILURES * found["spec"]["parallelism"]
+        ):
             why = "it has failed"
         if not why:
             return ""
         for pod in sorted(pods, key=lambda x: x["metadata"]["creationTimestamp"]):
-            if pod["status"].get("phase") in {"Succeeded", "Failed"}:
-                self.echo(printable(cluster.last_output(pod["metadata"]["name"])))
+            if is_over(pod):
+                self.echo(printable(cluster.last_output(name_of(pod))))
                 break
         raise DilocoError(Reason.COMMAND_FAILED, f"{job} in {cluster.where} takes no step: {why}")
 
@@ -143,12 +144,7 @@ def _staying_pods(cluster: Cluster, role: str) -> list[Object]:
 
 def _steps(pod: Object) -> bool:
     """An island's first pod is ready after a step, and its others are at once."""
-    return _has(pod, "Ready") and pod["metadata"]["labels"].get(_INDEX, "0") == "0"
-
-
-def _has(found: Object, condition: str) -> bool:
-    conditions = found.get("status", {}).get("conditions") or ()
-    return any(x["type"] == condition and x["status"] == "True" for x in conditions)
+    return has_condition(pod, "Ready") and completion_index(pod) == 0
 
 
 def _lacking_image(pods: list[Object]) -> str:

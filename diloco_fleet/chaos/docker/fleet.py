@@ -11,8 +11,10 @@ from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Final
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.rpc.channel import Address
 from decoupled_diloco.telemetry.segments import split_name
 from diloco_fleet.chaos.naming import Slot, name_slots, parse_named
+from diloco_fleet.chaos.targets import is_learner
 from diloco_fleet.report.records import RunMetrics
 from diloco_fleet.run_files import is_synchronizer
 
@@ -36,10 +38,6 @@ class ComposedFleet:
     Learners and synchronizers are numbered by service and replica number, regardless of their ids
     in the run. A recreated container keeps its name.
 
-    Args:
-        client: the engine.
-        project: the Compose project.
-
     Raises:
         UsageError: TARGET_NOT_FOUND if the engine has no such fleet.
     """
@@ -54,7 +52,7 @@ class ComposedFleet:
         self._id_of: dict[str, str] = {}
         self._restarts: Counter[str] = Counter()
         self._take(found)
-        if not any(name.startswith("learner") for name in self._slots):
+        if not any(map(is_learner, self._slots)):
             raise UsageError(
                 Reason.TARGET_NOT_FOUND,
                 f"the engine has no learner of project {project}; start the fleet with `docker "
@@ -112,7 +110,7 @@ class ComposedFleet:
 
     def running(self) -> list[str]:
         """Returns the names that were running or frozen at the last `refresh`."""
-        return [name for name in self._there if _pid(self._containers[name]) > 0]
+        return [name for name in self._there if pid_of(self._containers[name]) > 0]
 
     def restarts(self) -> dict[str, int]:
         """Returns the restarts per container at the last `refresh`."""
@@ -127,7 +125,7 @@ class ComposedFleet:
         Raises:
             DilocoError: TARGET_NOT_FOUND if the container is not running.
         """
-        pid = _pid(self.container(name))
+        pid = pid_of(self.container(name))
         if pid <= 0:
             raise DilocoError(Reason.TARGET_NOT_FOUND, f"{name} is not running now")
         return pid
@@ -154,13 +152,13 @@ class ComposedFleet:
                     "on 127.0.0.1, and check that it is running",
                 )
             host = _EVERYWHERE.get(bindings[0]["HostIp"], bindings[0]["HostIp"])
-            addresses[name] = f"{f'[{host}]' if ':' in host else host}:{bindings[0]['HostPort']}"
+            addresses[name] = str(Address(host, int(bindings[0]["HostPort"])))
         return addresses
 
     def learner_ids(self) -> dict[str, str]:
         """Returns scenario names by learner id, for learners that have an id."""
         for name, container in self._containers.items():
-            if not name.startswith("learner") or name in self._id_of:
+            if not is_learner(name) or name in self._id_of:
                 continue
             learner_id = setting(container, "learner_id")
             path = setting(container, "learner_id_file")
@@ -275,7 +273,8 @@ def _slot(container: Container) -> Slot:
     )
 
 
-def _pid(container: Container) -> int:
+def pid_of(container: Container) -> int:
+    """Returns the host pid of a container's first process; 0 unless it is running."""
     return int(container.attrs["State"]["Pid"])
 
 

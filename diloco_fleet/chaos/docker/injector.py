@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, ClassVar, Final
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.security.credentials import PLAINTEXT, Security
 from diloco_fleet.chaos.conductor import Begin
-from diloco_fleet.chaos.docker.fleet import ComposedFleet, call_engine, exists, setting
+from diloco_fleet.chaos.docker.fleet import ComposedFleet, call_engine, exists, pid_of, setting
 from diloco_fleet.chaos.docker.links import LinkedContainer, Links
 from diloco_fleet.chaos.docker.partition import Filters, Partitions, networks_of
 from diloco_fleet.chaos.host import Host
@@ -39,10 +39,6 @@ _LOOK_S: Final = 1.0
 
 def connect(project: str, security: Security) -> DockerInjector:
     """Returns the injector for a Compose fleet on this machine's engine.
-
-    Args:
-        project: the Compose project.
-        security: how connections to its synchronizers are protected.
 
     Raises:
         UsageError: ENGINE_UNAVAILABLE if the engine is unreachable, TARGET_NOT_FOUND if it has no
@@ -74,15 +70,7 @@ def connect(project: str, security: Security) -> DockerInjector:
 
 
 class DockerInjector(Injector):
-    """Injects faults into the containers of a Compose fleet.
-
-    Args:
-        client: the engine.
-        project: the Compose project.
-        host: the machine on which it runs.
-        links: disturbs the links of its containers.
-        security: how connections to its synchronizers are protected.
-    """
+    """Injects faults into the containers of a Compose project."""
 
     name: ClassVar[str] = "docker"
 
@@ -132,9 +120,9 @@ class DockerInjector(Injector):
         """Returns a message if the containers run on another machine; otherwise empty."""
         for name in self._fleet.names():
             container = self._fleet.container(name)
-            pid = int(container.attrs["State"]["Pid"])
+            pid = pid_of(container)
             if pid > 0 and not self._host.owns(pid, str(container.id)) and exists(container):
-                if pid != int(container.attrs["State"]["Pid"]):
+                if pid != pid_of(container):
                     continue  # it has just been started again
                 return (
                     "the engine runs its containers on another machine, or in a virtual one; run "

@@ -52,9 +52,7 @@ class VethPair:
 class Links:
     """Disturbs the links of containers and registers the undo actions.
 
-    Args:
-        host: the machine that runs the containers.
-        hold: holds packets in user space if the kernel lacks netem.
+    If the kernel lacks netem, ``hold`` holds the packets in user space.
     """
 
     def __init__(self, host: Host, hold: type[PacketDelay] | None = None) -> None:
@@ -73,12 +71,6 @@ class Links:
 
     def disturb(self, number: int, fault: Fault, container: LinkedContainer, keep: Keep) -> None:
         """Disturbs every link of a container.
-
-        Args:
-            number: the injection's number.
-            fault: the fault to inject.
-            container: the target.
-            keep: registers an undo action before each change.
 
         Raises:
             DilocoError: FAULT_IMPOSSIBLE.
@@ -156,12 +148,6 @@ class Links:
 
 class PacketDelay:
     """Holds a container's packets in a separate process; see `packet_delay`.
-
-    Args:
-        host: this machine.
-        container: the target.
-        links: its links.
-        fault: the latency or loss to apply.
 
     Attributes:
         problem: why the fault ended early; empty if it did not.

@@ -24,12 +24,7 @@ _FILTER: Final = (sys.executable, "-IS", packet_filter.__file__)
 
 
 class Filters:
-    """Runs `packet_filter` from the host, in the network namespaces of containers.
-
-    Args:
-        host: the machine that runs the containers.
-        fleet: the containers.
-    """
+    """Runs `packet_filter` from the host, in the network namespaces of containers."""
 
     def __init__(self, host: Host, fleet: ComposedFleet) -> None:
         self._host = host
@@ -90,12 +85,7 @@ def networks_of(container: Container) -> dict[str, dict[str, Any]]:
 
 
 class Partitions:
-    """Partitions the containers of a Compose fleet.
-
-    Args:
-        client: the engine.
-        fleet: the containers.
-    """
+    """Partitions the containers of a Compose fleet."""
 
     def __init__(self, client: DockerClient, fleet: ComposedFleet) -> None:
         self._client = client
@@ -105,11 +95,6 @@ class Partitions:
         """Disconnects the first group from every network that it shares with the second.
 
         A first group with several members gets its own network, with the same aliases.
-
-        Args:
-            number: the injection's number.
-            groups: names of both groups.
-            keep: see `Keep`.
 
         Raises:
             DilocoError: the engine rejected a change.

@@ -24,9 +24,15 @@ from functools import partial
 from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason
-from diloco_fleet.admin.kubernetes.cluster import Cluster, Object, may_be_gone
+from diloco_fleet.admin.kubernetes.cluster import (
+    Cluster,
+    Object,
+    is_over,
+    may_be_gone,
+    name_of,
+)
 from diloco_fleet.admin.kubernetes.errors import ConflictError
-from diloco_fleet.chaos.kubernetes.fleet import KubernetesFleet, is_over, main_container, role_of
+from diloco_fleet.chaos.kubernetes.fleet import KubernetesFleet, main_container, role_of
 from diloco_fleet.chaos.kubernetes.partition import Separation
 from diloco_fleet.chaos.network import packet_filter
 from diloco_fleet.chaos.targets import REDIS, is_relay, is_shard
@@ -67,11 +73,7 @@ class _Filtering:
 
 
 class FilterBarrier:
-    """A `Barrier` of packet filters.
-
-    Args:
-        fleet: the fleet's pods.
-    """
+    """A `Barrier` of packet filters."""
 
     leak_cause = "it connects through a port or address that the packet filter does not know"
     cuts_one_way = True
@@ -92,7 +94,7 @@ class FilterBarrier:
             container = self._container(f"{_PREFIX}trial", pod, 0.0)
             try:
                 with may_be_gone():
-                    cluster.add_ephemeral_container(_name(pod), container, dry_run=True)
+                    cluster.add_ephemeral_container(name_of(pod), container, dry_run=True)
                     admitting.add(cluster)
             except DilocoError as error:
                 if error.reason is Reason.ENGINE_UNAVAILABLE:
@@ -137,7 +139,7 @@ class FilterBarrier:
                 if not filtering.rules.get(pod["metadata"]["uid"]):
                     state = _state(pod, filtering.container).get("waiting", {})
                     why = state.get("message") or state.get("reason") or "no status"
-                    waiting.append(f"pod {_name(pod)}: {why}")
+                    waiting.append(f"pod {name_of(pod)}: {why}")
         return waiting
 
     def _advance_pod(
@@ -146,18 +148,18 @@ class FilterBarrier:
         uid = pod["metadata"]["uid"]
         container = filtering.container
         if uid not in filtering.rules:
-            filtering.keep(partial(remove_filter, cluster, _name(pod), container))
+            filtering.keep(partial(remove_filter, cluster, name_of(pod), container))
             seconds = _START_S + filtering.cut.duration_s + _OVERTIME_S
-            cluster.add_ephemeral_container(_name(pod), self._container(container, pod, seconds))
+            cluster.add_ephemeral_container(name_of(pod), self._container(container, pod, seconds))
             filtering.rules[uid] = ""
         state = _state(pod, container)
         if (ended := state.get("terminated", {})).get("exitCode"):
             why = " ".join((ended.get("message") or f"exit code {ended['exitCode']}").split())
             raise DilocoError(
-                Reason.FAULT_IMPOSSIBLE, f"the packet filter of pod {_name(pod)} failed: {why}"
+                Reason.FAULT_IMPOSSIBLE, f"the packet filter of pod {name_of(pod)} failed: {why}"
             )
         if "running" in state and filtering.rules[uid] != rules:
-            _run(cluster, _name(pod), container, "apply", rules)
+            _run(cluster, name_of(pod), container, "apply", rules)
             filtering.rules[uid] = rules
 
     def _rules(self, name: str, cut: Separation) -> Object:
@@ -283,7 +285,3 @@ def _is_ending(pod: Object) -> bool:
 
 def _address(pod: Object) -> str:
     return str(pod.get("status", {}).get("podIP", ""))
-
-
-def _name(pod: Object) -> str:
-    return str(pod["metadata"]["name"])

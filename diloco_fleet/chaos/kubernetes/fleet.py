@@ -16,27 +16,32 @@ from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.telemetry.segments import split_name
-from diloco_fleet.admin.kubernetes.cluster import FLEET, ROLE, Cluster, Object, labels_of_pods
+from diloco_fleet.admin.kubernetes.cluster import (
+    FLEET,
+    ROLE,
+    Cluster,
+    Object,
+    completion_index,
+    has_condition,
+    is_over,
+    labels_of,
+    name_of,
+)
 from diloco_fleet.chaos.naming import Slot, name_slots
 from diloco_fleet.chaos.targets import is_learner
 from diloco_fleet.run_files import is_synchronizer
 
 _SHARD_OF: Final = "decoupled-diloco/shard-of"
-_INDEX: Final = "batch.kubernetes.io/job-completion-index"
-_OVER: Final = frozenset({"Succeeded", "Failed"})
 _HEADER: Final = re.compile(r"\n==> (.+) <==\n")
 """The header that `_reading` prints before each file's content."""
 
 
 class KubernetesFleet:
-    """The pods of a fleet, in one or several clusters.
+    """The pods of a fleet, given its namespace in each of its clusters.
 
     Each pod of a StatefulSet is one process, and so is each Job. An island's Job has several pods,
     and the first stands for it. Learners are numbered by cluster and Job, and synchronizers by
     ordinal.
-
-    Args:
-        clusters: the fleet's namespace in each cluster.
 
     Raises:
         UsageError: TARGET_NOT_FOUND if there is no such fleet, or a part of it is missing.
@@ -95,7 +100,7 @@ class KubernetesFleet:
         listed.sort(key=lambda item: (not is_over(item[0]), _meta(item[0], "creationTimestamp")))
         by_slot: dict[Slot, dict[int, Object]] = defaultdict(dict)
         for pod, index in listed:
-            by_slot[_slot(pod, index)][_completion_index(pod)] = pod
+            by_slot[_slot(pod, index)][completion_index(pod)] = pod
         here = {}
         for name, slot in self._slots.items():
             pods = by_slot[slot]
@@ -200,7 +205,7 @@ class KubernetesFleet:
         """
         on_host: dict[str, list[str]] = defaultdict(list)
         for name, pod in self._pods.items():
-            on_host[pod["spec"].get("hostname") or _meta(pod, "name")].append(name)
+            on_host[pod["spec"].get("hostname") or name_of(pod)].append(name)
         claims = Counter(hosts.values())
         found = {}
         for learner_id, host in hosts.items():
@@ -228,7 +233,7 @@ class KubernetesFleet:
         pod = self._pods[name]
         try:
             return self.cluster(name).execute(
-                _meta(pod, "name"), main_container(pod)["name"], ["sh", "-c", script]
+                name_of(pod), main_container(pod)["name"], ["sh", "-c", script]
             )[1]
         except DilocoError as error:
             if error.reason is Reason.ENGINE_UNAVAILABLE:
@@ -277,7 +282,7 @@ class KubernetesFleet:
 
 def role_of(pod: Object) -> str:
     """The role of a pod; empty for none."""
-    return str((pod["metadata"].get("labels") or {}).get(ROLE, ""))
+    return labels_of(pod).get(ROLE, "")
 
 
 def main_container(pod: Object) -> Object:
@@ -297,11 +302,6 @@ def num_restarts(pod: Object) -> int:
     return sum(int(status.get("restartCount", 0)) for status in statuses)
 
 
-def is_over(pod: Object) -> bool:
-    """Returns whether the pod has terminated."""
-    return pod.get("status", {}).get("phase") in _OVER
-
-
 def _runs(pod: Object) -> bool:
     statuses = pod.get("status", {}).get("containerStatuses") or []
     up = [x for x in statuses if x["name"] == main_container(pod)["name"]]
@@ -319,15 +319,14 @@ def _slots(workloads: Iterable[Object], cluster: int) -> list[Slot]:
     for found in workloads:
         spec = found["spec"]
         if found["kind"] == "Job":
-            ends = (found.get("status") or {}).get("conditions") or []
-            if any(x["type"] in {"Complete", "Failed"} and x["status"] == "True" for x in ends):
+            if has_condition(found, "Complete", "Failed"):
                 continue
             numbers = range(1)
         else:
             first = (spec.get("ordinals") or {}).get("start", 0)
             numbers = range(first, first + spec.get("replicas", 1))
-        labels = labels_of_pods(found)
-        name = _meta(found, "name")
+        labels = labels_of(spec["template"])
+        name = name_of(found)
         role = labels.get(ROLE, "")
         shard_of = labels.get(_SHARD_OF, "")
         slots += [Slot(role, name, number, shard_of, cluster) for number in numbers]
@@ -335,17 +334,12 @@ def _slots(workloads: Iterable[Object], cluster: int) -> list[Slot]:
 
 
 def _slot(pod: Object, cluster: int) -> Slot:
-    labels = pod["metadata"].get("labels") or {}
+    labels = labels_of(pod)
     owners = pod["metadata"].get("ownerReferences") or []
     owner: Object = next((x for x in owners if x.get("controller")), {})
     is_replica = owner.get("kind") == "StatefulSet"
-    number = int(_meta(pod, "name").rpartition("-")[2]) if is_replica else 0
+    number = int(name_of(pod).rpartition("-")[2]) if is_replica else 0
     return Slot(role_of(pod), owner.get("name", ""), number, labels.get(_SHARD_OF, ""), cluster)
-
-
-def _completion_index(pod: Object) -> int:
-    """Returns a pod's index in its Job; 0 for a pod of a StatefulSet."""
-    return int((pod["metadata"].get("labels") or {}).get(_INDEX, 0))
 
 
 def _written(name: str, pod: Object) -> str:

@@ -24,13 +24,19 @@ from typing import ClassVar, Final
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.security.credentials import PLAINTEXT, Security
-from diloco_fleet.admin.kubernetes.cluster import Cluster, Object, grpc_port, may_be_gone
+from diloco_fleet.admin.kubernetes.cluster import (
+    Cluster,
+    Object,
+    grpc_port,
+    is_over,
+    may_be_gone,
+)
 from diloco_fleet.admin.kubernetes.forward import Forward
 from diloco_fleet.admin.status import Seen
 from diloco_fleet.chaos.conductor import Begin
 from diloco_fleet.chaos.injector import Injector
 from diloco_fleet.chaos.kubernetes.filters import FilterBarrier
-from diloco_fleet.chaos.kubernetes.fleet import KubernetesFleet, is_over, shares_processes
+from diloco_fleet.chaos.kubernetes.fleet import KubernetesFleet, shares_processes
 from diloco_fleet.chaos.kubernetes.nodes import Drains
 from diloco_fleet.chaos.kubernetes.partition import Barrier, KubernetesPartitions
 from diloco_fleet.chaos.kubernetes.pods import empty_redis, freeze, scale_away, signal_pod
@@ -58,21 +64,14 @@ _NEVER: Final[Mapping[FaultKind, str]] = {
         "Mesh in k8s/examples/chaos/mesh, or another injector",
     ),
 }
-_SCALED: Final = "statefulsets"
-_WATCHING: Final = (
-    ("list", "pods", ""),
-    ("get", "pods", ""),
-    ("create", "pods/exec", ""),
-)
-_RIGHTS: Final[Mapping[FaultKind, tuple[tuple[str, str, str], ...]]] = {
-    FaultKind.KILL: (("delete", "pods", ""),),
-    FaultKind.RESTART: (("delete", "pods", ""),),
-    FaultKind.EVICT: (("create", "pods/eviction", ""),),
-    FaultKind.DRAIN: (("create", "pods/eviction", ""),),
-    FaultKind.FREEZE: (("patch", "pods", ""),),
-    FaultKind.REDIS_LOSS: (("delete", "pods", ""), ("patch", _SCALED, "apps")),
+_WATCHING: Final = ("list pods", "get pods", "create pods/exec")
+_RIGHTS: Final[Mapping[FaultKind, tuple[str, ...]]] = {
+    FaultKind.KILL: ("delete pods",),
+    FaultKind.RESTART: ("delete pods",),
+    FaultKind.EVICT: ("create pods/eviction",),
+    FaultKind.DRAIN: ("create pods/eviction", "get nodes", "list nodes", "patch nodes"),
+    FaultKind.FREEZE: ("patch pods",),
 }
-_OF_NODES: Final = (("get", "nodes"), ("list", "nodes"), ("patch", "nodes"))
 
 
 class KubernetesInjector(Injector):
@@ -133,28 +132,13 @@ class KubernetesInjector(Injector):
 
     def _lacks_right(self, cluster: Cluster, fault: Fault) -> str:
         """Names the permissions that are missing in a cluster; empty if there are none."""
-        wanted = list(_WATCHING)
+        wanted = [*_WATCHING, *_RIGHTS.get(fault.fault, ())]
         names = self._fleet.names_in(cluster)
-        if fault.fault is not FaultKind.REDIS_LOSS or REDIS in names:
-            wanted += _RIGHTS.get(fault.fault, ())
+        if fault.fault is FaultKind.REDIS_LOSS and REDIS in names:
+            wanted += ["delete pods", f"patch statefulsets {self._fleet.workload(REDIS)}"]
         if not self._given and any(map(is_synchronizer, names)):
-            wanted.append(("create", "pods/portforward", ""))
-        lacking = [
-            f"{verb} {resource}"
-            for verb, resource, group in wanted
-            if not cluster.may(
-                verb, resource, group=group, only=self._redis() if resource == _SCALED else ""
-            )
-        ]
-        if fault.fault is FaultKind.DRAIN:
-            lacking += [
-                f"{verb} {resource}"
-                for verb, resource in _OF_NODES
-                if not cluster.may(verb, resource, whole=True)
-            ]
-        if not lacking:
-            return ""
-        return f"no permission to {', '.join(lacking)} in {cluster.where}; see k8s/examples/chaos"
+            wanted.append("create pods/portforward")
+        return cluster.refusal(wanted)
 
     def _freeze_refusal(self, fault: Fault) -> str:
         """Returns a message if a possible target cannot be frozen; otherwise empty."""
@@ -166,10 +150,6 @@ class KubernetesInjector(Injector):
                     "signals from within; set shareProcessNamespace in its podSpec"
                 )
         return ""
-
-    def _redis(self) -> str:
-        """Returns the name of the Redis workload; empty if the fleet has none."""
-        return self._fleet.workload(REDIS) if REDIS in self._fleet.names() else ""
 
     def names(self) -> frozenset[str]:
         """See `Injector.names`."""

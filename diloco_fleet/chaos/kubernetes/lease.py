@@ -18,7 +18,12 @@ from datetime import UTC, datetime
 from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
-from diloco_fleet.admin.kubernetes.cluster import Cluster, Object
+from diloco_fleet.admin.kubernetes.cluster import (
+    Cluster,
+    Object,
+    labels_of,
+    name_of,
+)
 from diloco_fleet.admin.kubernetes.errors import ConflictError
 from diloco_fleet.chaos.kubernetes.filters import remove_filter, running_filters
 from diloco_fleet.chaos.kubernetes.nodes import CORDONED, uncordon
@@ -29,6 +34,7 @@ from diloco_fleet.chaos.kubernetes.policies import MANAGED
 LEASE: Final = "diloco-chaos"
 """Name of the Lease."""
 
+_PATH: Final = f"leases/{LEASE}"
 _LASTS_S: Final = 30.0
 _RENEW_S: Final = 10.0
 _LOOK_S: Final = 1.0
@@ -46,11 +52,7 @@ def lock_namespace(
 
     A Lease that is not renewed for its whole duration is taken over. No clocks are compared.
 
-    Args:
-        cluster: the namespace.
-        lost: called from another thread with the reason if the Lease is lost.
-        echo: prints a line for the user.
-        sleep: sleeps for a number of seconds.
+    If the Lease is lost, another thread calls ``lost`` with the reason.
 
     Raises:
         UsageError: CONFIG_CONFLICT if another experiment is running.
@@ -69,14 +71,14 @@ def clear_up(cluster: Cluster, echo: Callable[[str], None]) -> None:
     Raises:
         DilocoError: a fault cannot be undone.
     """
-    for policy in cluster.policies():
-        name = policy["metadata"]["name"]
-        if MANAGED in (policy["metadata"].get("labels") or {}):
+    for policy in cluster.items("networkpolicies"):
+        name = name_of(policy)
+        if MANAGED in labels_of(policy):
             echo(f"left by an earlier experiment: NetworkPolicy {name}; removing it")
             cluster.delete_policy(name)
     for pod in cluster.pods():
-        name = pod["metadata"]["name"]
-        marks = [x for x in pod["metadata"].get("labels") or {} if x.startswith(f"{MARK}/")]
+        name = name_of(pod)
+        marks = [x for x in labels_of(pod) if x.startswith(f"{MARK}/")]
         if FROZEN in marks:
             echo(f"left by an earlier experiment: {name} is frozen; resuming it")
             thaw(cluster, name)
@@ -86,13 +88,13 @@ def clear_up(cluster: Cluster, echo: Callable[[str], None]) -> None:
         if marks:
             cluster.mark_pod(name, dict.fromkeys(marks))
     for workload in cluster.workloads():
-        if SCALED in (workload["metadata"].get("labels") or {}):
-            name = workload["metadata"]["name"]
+        if SCALED in labels_of(workload):
+            name = name_of(workload)
             echo(f"left by an earlier experiment: {name} is scaled down; starting it")
             scale_back(cluster, name)
-    if cluster.may("list", "nodes", whole=True):
-        for node in cluster.nodes(f"{CORDONED}={cluster.namespace}"):
-            name = node["metadata"]["name"]
+    if cluster.may("list nodes"):
+        for node in cluster.items("nodes", f"{CORDONED}={cluster.namespace}"):
+            name = name_of(node)
             echo(f"left by an earlier experiment: node {name} is cordoned; uncordoning it")
             uncordon(cluster, name)
 
@@ -109,12 +111,12 @@ def _acquire(
     with suppress(ConflictError):
         return cluster.write_lease(_renewed(fresh))
     try:
-        before = cluster.lease(LEASE)
+        before = cluster.call("GET", _PATH)
         other = before["spec"].get("holderIdentity", "")
         echo(f"{other} holds Lease {LEASE}; waiting {_LASTS_S:g} s for it to expire")
         for _ in range(int(_LASTS_S / _LOOK_S)):
             sleep(_LOOK_S)
-            now = cluster.lease(LEASE)
+            now = cluster.call("GET", _PATH)
             if now["metadata"]["resourceVersion"] != before["metadata"]["resourceVersion"]:
                 raise _busy(cluster, now["spec"].get("holderIdentity", ""))
         before["spec"]["holderIdentity"] = holder
@@ -169,8 +171,9 @@ class _Renewal:
         self._stop.set()
         for thread in self._threads:
             thread.join()
+        unchanged = {key: self._lease["metadata"][key] for key in ("uid", "resourceVersion")}
         with suppress(DilocoError):
-            self._cluster.delete_lease(self._lease)
+            self._cluster.call("DELETE", _PATH, {"preconditions": unchanged})
 
     def _renew(self) -> None:
         while not self._stop.wait(_RENEW_S):
@@ -188,7 +191,7 @@ class _Renewal:
         try:
             return self._cluster.write_lease(_renewed(self._lease))
         except ConflictError:
-            found = self._cluster.lease(LEASE)
+            found = self._cluster.call("GET", _PATH)
             # An earlier attempt may have succeeded although its response was lost.
             if found["spec"].get("holderIdentity") != self._lease["spec"]["holderIdentity"]:
                 raise

@@ -10,7 +10,12 @@ from functools import partial
 from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason
-from diloco_fleet.admin.kubernetes.cluster import Cluster, Object, may_be_gone
+from diloco_fleet.admin.kubernetes.cluster import (
+    Cluster,
+    Object,
+    may_be_gone,
+    name_of,
+)
 from diloco_fleet.admin.kubernetes.errors import HeldUpError
 from diloco_fleet.chaos.kubernetes.partition import MARK
 from diloco_fleet.chaos.undo import Keep
@@ -23,11 +28,7 @@ Its value is the experiment's namespace, because experiments in other namespaces
 
 
 class Drains:
-    """The drains in progress.
-
-    Args:
-        cluster: the namespace of the fleet.
-    """
+    """The drains in progress in one cluster."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
@@ -35,24 +36,19 @@ class Drains:
         self._kept: dict[int, list[Object]] = {}
 
     def begin(self, number: int, pods: Sequence[Object], keep: Keep) -> None:
-        """Cordons the pods' nodes and evicts the pods. Blocked evictions are retried later.
-
-        Args:
-            number: the injection's number.
-            pods: all pods of the fleet on those nodes.
-            keep: see `Keep`.
+        """Cordons the nodes of the pods, which are all that the fleet has there, and evicts them.
 
         Raises:
             DilocoError: the cluster rejected a change.
         """
         for name in sorted({pod["spec"].get("nodeName", "") for pod in pods} - {""}):
-            node = self._cluster.node(name)
+            node = self._cluster.call("GET", f"nodes/{name}")
             if node["spec"].get("unschedulable"):
                 continue  # We did not cordon it, so we must not uncordon it.
             keep(partial(uncordon, self._cluster, name))
             labels = {CORDONED: self._cluster.namespace}
             patch = {"metadata": {"labels": labels}, "spec": {"unschedulable": True}}
-            self._cluster.patch_node(name, patch)
+            self._cluster.call("PATCH", f"nodes/{name}", patch)
         keep(lambda: self._waiting.pop(number, None))
         # Both hold one list, which shrinks with each eviction.
         self._waiting[number] = self._kept[number] = list(pods)
@@ -82,7 +78,7 @@ class Drains:
     def kept(self, number: int) -> str:
         """Names the pods that a finished drain never evicted; empty if it evicted all."""
         left = self._kept.pop(number, [])
-        names = ", ".join(pod["metadata"]["name"] for pod in left)
+        names = ", ".join(name_of(pod) for pod in left)
         return f"a disruption budget blocked the eviction of {names}" if left else ""
 
 
@@ -94,4 +90,4 @@ def uncordon(cluster: Cluster, name: str) -> None:
     """
     patch = {"metadata": {"labels": {CORDONED: None}}, "spec": {"unschedulable": None}}
     with may_be_gone():
-        cluster.patch_node(name, patch)
+        cluster.call("PATCH", f"nodes/{name}", patch)

@@ -70,12 +70,7 @@ class Barrier(Protocol):
 
 
 class KubernetesPartitions:
-    """Cuts off groups of a fleet.
-
-    Args:
-        fleet: its pods.
-        barriers: the first one that the clusters support is used.
-    """
+    """Cuts off groups of a fleet, with the first of the barriers that its clusters support."""
 
     def __init__(self, fleet: KubernetesFleet, barriers: Sequence[Barrier]) -> None:
         self._fleet = fleet

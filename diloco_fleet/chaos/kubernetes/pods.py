@@ -4,7 +4,12 @@ from itertools import pairwise
 from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason
-from diloco_fleet.admin.kubernetes.cluster import Cluster, Object, may_be_gone
+from diloco_fleet.admin.kubernetes.cluster import (
+    Cluster,
+    Object,
+    may_be_gone,
+    name_of,
+)
 from diloco_fleet.chaos.kubernetes.fleet import main_container, role_of
 from diloco_fleet.chaos.kubernetes.partition import MARK
 from diloco_fleet.chaos.targets import LEARNER
@@ -66,7 +71,7 @@ def signal_pod(cluster: Cluster, pod: Object, signal: str) -> None:
     Raises:
         DilocoError: TARGET_NOT_FOUND if the process is not running, or the cluster's error.
     """
-    name = pod["metadata"]["name"]
+    name = name_of(pod)
     program = _program(pod)[:_NAME_LENGTH]
     command = ["sh", "-c", SIGNAL, "sh", signal, program]
     code, output = cluster.execute(name, main_container(pod)["name"], command)
@@ -96,7 +101,7 @@ def freeze(cluster: Cluster, pod: Object, keep: Keep) -> None:
     Raises:
         DilocoError: see `signal_pod`.
     """
-    name = pod["metadata"]["name"]
+    name = name_of(pod)
     keep(lambda: thaw(cluster, name))
     cluster.mark_pod(name, {FROZEN: ""})
     signal_pod(cluster, pod, "STOP")
@@ -120,9 +125,8 @@ def scale_away(cluster: Cluster, workload: str, pod: Object, keep: Keep) -> None
         DilocoError: the cluster rejected a change.
     """
     keep(lambda: scale_back(cluster, workload))
-    cluster.patch_stateful_set(
-        workload, {"metadata": {"labels": {SCALED: "1"}}, "spec": {"replicas": 0}}
-    )
+    patch = {"metadata": {"labels": {SCALED: "1"}}, "spec": {"replicas": 0}}
+    cluster.call("PATCH", f"statefulsets/{workload}", patch)
     with may_be_gone():  # The StatefulSet controller may delete the pod first.
         cluster.delete_pod(pod, grace_s=0)
 
@@ -133,9 +137,8 @@ def scale_back(cluster: Cluster, workload: str) -> None:
     Raises:
         DilocoError: the cluster rejected the change.
     """
-    cluster.patch_stateful_set(
-        workload, {"metadata": {"labels": {SCALED: None}}, "spec": {"replicas": 1}}
-    )
+    patch = {"metadata": {"labels": {SCALED: None}}, "spec": {"replicas": 1}}
+    cluster.call("PATCH", f"statefulsets/{workload}", patch)
 
 
 def empty_redis(cluster: Cluster, pod: Object) -> None:
@@ -144,7 +147,7 @@ def empty_redis(cluster: Cluster, pod: Object) -> None:
     Raises:
         DilocoError: FAULT_IMPOSSIBLE with the output of redis-cli.
     """
-    name = pod["metadata"]["name"]
+    name = name_of(pod)
     command = ["redis-cli", *_redis_options(pod), "flushall"]
     code, output = cluster.execute(name, main_container(pod)["name"], command)
     output = " ".join(output.split())

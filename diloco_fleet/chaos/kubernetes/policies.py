@@ -13,7 +13,12 @@ from collections.abc import Iterable, Mapping
 from functools import partial
 from typing import Any, Final
 
-from diloco_fleet.admin.kubernetes.cluster import Cluster, Object
+from diloco_fleet.admin.kubernetes.cluster import (
+    Cluster,
+    Object,
+    labels_of,
+    name_of,
+)
 from diloco_fleet.chaos.kubernetes.fleet import KubernetesFleet
 from diloco_fleet.chaos.kubernetes.partition import MARK, Separation
 from diloco_fleet.chaos.undo import Keep
@@ -24,23 +29,14 @@ CUT: Final = f"{MARK}/cut"
 MANAGED: Final = f"{MARK}/policy"
 """Label of the policies that implement partitions."""
 
-RIGHTS: Final = (
-    ("patch", "pods", ""),
-    ("list", "networkpolicies", "networking.k8s.io"),
-    ("create", "networkpolicies", "networking.k8s.io"),
-    ("delete", "networkpolicies", "networking.k8s.io"),
-)
-"""Verb, resource and API group of the permissions that this barrier needs."""
+RIGHTS: Final = ("patch pods", *(f"{x} networkpolicies" for x in ("list", "create", "delete")))
+"""The permissions that this barrier needs."""
 
 _DNS: Final = 53
 
 
 class PolicyBarrier:
-    """A `Barrier` of NetworkPolicies.
-
-    Args:
-        fleet: the fleet's pods.
-    """
+    """A `Barrier` of NetworkPolicies."""
 
     leak_cause = (
         "the cluster's network plug-in does not enforce NetworkPolicy, or not on open connections; "
@@ -57,17 +53,14 @@ class PolicyBarrier:
         return next(filter(None, map(self._refusal_in, self._fleet.clusters)), "")
 
     def _refusal_in(self, cluster: Cluster) -> str:
-        lacking = [f"{x} {what}" for x, what, of in RIGHTS if not cluster.may(x, what, group=of)]
-        if lacking:
-            return (
-                f"no permission to {', '.join(lacking)} in {cluster.where}; see k8s/examples/chaos"
-            )
+        if why := cluster.refusal(RIGHTS):
+            return why
         pods = self._fleet.pods(self._fleet.names_in(cluster)).values()
-        labels = [pod["metadata"].get("labels") or {} for pod in pods]
-        for policy in cluster.policies():
-            name = policy["metadata"]["name"]
+        labels = [labels_of(pod) for pod in pods]
+        for policy in cluster.items("networkpolicies"):
+            name = name_of(policy)
             spec = policy["spec"]
-            if MANAGED in (policy["metadata"].get("labels") or {}):
+            if MANAGED in labels_of(policy):
                 continue
             if any(selects(spec.get("podSelector"), {**x, CUT: "0"}) for x in labels) and any(
                 _admits(rule, labels, cluster.namespace) for rule in _rules(spec)
@@ -83,8 +76,8 @@ class PolicyBarrier:
         number = cut.number
         policy = _policy(cut.number)
         for cluster in self._fleet.clusters:
-            keep(partial(cluster.delete_policy, policy["metadata"]["name"]))
-            cluster.create_policy(policy)
+            keep(partial(cluster.delete_policy, name_of(policy)))
+            cluster.call("POST", "networkpolicies", policy)
             keep(partial(_unmark, cluster, _meets(number)))
             keep(partial(_unmark, cluster, CUT, str(number)))
         self._cuts[number] = cut
@@ -100,14 +93,14 @@ class PolicyBarrier:
 
     def _mark(self, names: Iterable[str], labels: Mapping[str, str]) -> None:
         for name in names:
-            for meta in (pod["metadata"] for pod in self._fleet.members(name)):
-                if not labels.items() <= (meta.get("labels") or {}).items():
-                    self._fleet.cluster(name).mark_pod(meta["name"], labels)
+            for pod in self._fleet.members(name):
+                if not labels.items() <= labels_of(pod).items():
+                    self._fleet.cluster(name).mark_pod(name_of(pod), labels)
 
 
 def _unmark(cluster: Cluster, label: str, value: str = "") -> None:
     for pod in cluster.pods(f"{label}={value}" if value else label):
-        cluster.mark_pod(pod["metadata"]["name"], {label: None})
+        cluster.mark_pod(name_of(pod), {label: None})
 
 
 def _meets(number: int) -> str:

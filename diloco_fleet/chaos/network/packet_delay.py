@@ -41,12 +41,7 @@ _IPV6 = "ip6tables"
 
 
 class DelayLine:
-    """Decides which packets are dropped and when the others are released, in order. Pure.
-
-    Args:
-        delay_s: time from a packet's arrival to its release.
-        share: share of packets to drop.
-    """
+    """Drops a share of the packets, and releases the others after a delay, in order. Pure."""
 
     def __init__(self, *, delay_s: float, share: float) -> None:
         self._delay_s = delay_s
@@ -54,13 +49,7 @@ class DelayLine:
         self._held: deque[tuple[float, int]] = deque()
 
     def take(self, packet: int, now_s: float, chance: float) -> bool:
-        """Queues an arrived packet. Returns False if it must be dropped.
-
-        Args:
-            packet: its number.
-            now_s: the arrival time.
-            chance: a random number in [0, 1).
-        """
+        """Queues a packet, or returns False to drop it. ``chance`` is random, in [0, 1)."""
         if chance < self._share:
             return False
         self._held.append((now_s + self._delay_s, packet))
@@ -213,16 +202,13 @@ def _serve(queue: PacketQueue, line: DelayLine) -> None:
             for packet in queue.arrived() if ready else []:
                 if not line.take(packet, now_s, random.random()):
                     queue.drop(packet)
-            _accept(queue, line.due(now_s))
+            if (last := line.due(now_s)) is not None:
+                queue.accept_up_to(last)
     finally:
         for packet in queue.arrived():
             line.take(packet, time.monotonic(), 1.0)
-        _accept(queue, line.due(math.inf))
-
-
-def _accept(queue: PacketQueue, last: int | None) -> None:
-    if last is not None:
-        queue.accept_up_to(last)
+        if (last := line.due(math.inf)) is not None:
+            queue.accept_up_to(last)
 
 
 def _failed(why: str) -> int:

@@ -64,12 +64,7 @@ _U32: Final = struct.Struct("!I")
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """The kernel answers a message.
-
-    Attributes:
-        sequence: number of the message.
-        code: the errno; 0 for success.
-    """
+    """The kernel's answer to the message with this number: an errno, or 0 for success."""
 
     sequence: int
     code: int
@@ -141,9 +136,6 @@ class PacketQueue:
 
     When it is closed or the process exits, the kernel drops the waiting packets. Rules with
     ``--queue-bypass`` then pass all traffic.
-
-    Args:
-        number: the queue number.
 
     Raises:
         OSError: EADDRINUSE if the queue is already bound; otherwise the kernel's error.

@@ -110,13 +110,7 @@ class Direction:
 
 
 class Pipe:
-    """Carries the bytes of one connection in one direction, to the end of the stream.
-
-    Args:
-        source: socket that is read; not blocking.
-        sink: socket that is written; not blocking.
-        direction: what happens on the way.
-    """
+    """Carries the bytes from one non-blocking socket to another, to the end of the stream."""
 
     def __init__(self, source: socket.socket, sink: socket.socket, direction: Direction) -> None:
         self._source = source

@@ -4,7 +4,6 @@ The mounts are in a private namespace, so they disappear when this process and i
 """
 
 import contextlib
-import ctypes
 import os
 import shutil
 import subprocess
@@ -16,11 +15,11 @@ from typing import Final
 
 from decoupled_diloco import presence
 from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.files import storage_errors
 
 DISK_BYTES: Final = 256 << 20
 """Capacity of each disk. A larger store does not fit even without a fault."""
 
-_CLONE_NEWNS: Final = 0x00020000
 _FILLER: Final = ".filler"
 _AGAIN_S: Final = 0.1
 
@@ -57,8 +56,8 @@ class Disks:
             DilocoError: STORAGE_FAILED.
         """
         if not self._folders:
-            if ctypes.CDLL(None, use_errno=True).unshare(_CLONE_NEWNS) != 0:
-                raise _failed(folder, os.strerror(ctypes.get_errno()))
+            with storage_errors(folder, "mounting a temporary disk at"):
+                os.unshare(os.CLONE_NEWNS)
             _run(folder, "mount", "--make-rprivate", os.sep)
         folder.mkdir(parents=True, exist_ok=True)
         _run(folder, "mount", "-t", "tmpfs", "-o", f"size={DISK_BYTES}", "tmpfs", str(folder))
@@ -140,10 +139,5 @@ def make_room(folder: Path) -> None:
 def _run(folder: Path, *command: str) -> None:
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     if done.returncode != 0:
-        raise _failed(folder, done.stderr.strip())
-
-
-def _failed(folder: Path, why: str) -> DilocoError:
-    return DilocoError(
-        Reason.STORAGE_FAILED, f"cannot mount a temporary disk at {folder}: {why}", path=folder
-    )
+        why = f"cannot mount a temporary disk at {folder}: {done.stderr.strip()}"
+        raise DilocoError(Reason.STORAGE_FAILED, why, path=folder)

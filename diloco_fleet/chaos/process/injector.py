@@ -233,9 +233,6 @@ class ProcessInjector(_Processes):
 class RunningFleet:
     """A running ``diloco run`` fleet, found by its run directory.
 
-    Args:
-        files: the run directory.
-
     Raises:
         UsageError: RUN_NOT_FOUND if no fleet is running there.
     """
@@ -292,10 +289,7 @@ class RunningFleet:
 
 
 class AttachedInjector(_Processes):
-    """Injects faults into a running fleet, and leaves it running.
-
-    Args:
-        files: its run directory.
+    """Injects faults into the fleet of a run directory, and leaves it running.
 
     Raises:
         UsageError: RUN_NOT_FOUND if no fleet is running there, CONFIG_INVALID for its settings.

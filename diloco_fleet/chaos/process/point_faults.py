@@ -21,14 +21,7 @@ _ACTIONS: Final = {FaultKind.KILL: FaultAction.KILL, FaultKind.FREEZE: FaultActi
 
 @dataclass(frozen=True, slots=True)
 class Skew:
-    """An interval in which a process's wall clock was skewed.
-
-    Attributes:
-        process: the process's name.
-        offset_s: the clock's offset.
-        begin: start of the interval, in Unix time.
-        end: end of the interval, in Unix time.
-    """
+    """An interval of Unix time in which a process's wall clock had an offset."""
 
     process: str
     offset_s: float

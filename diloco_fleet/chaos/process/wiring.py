@@ -20,11 +20,7 @@ Disturb = Callable[[ProxiedLink], None]
 
 
 class Wiring:
-    """The links of a fleet, one for each pair of client and server.
-
-    Args:
-        proxies: opens the links.
-        plan: the fleet's plan with direct addresses.
+    """The links of a planned fleet, one for each pair of client and server.
 
     Attributes:
         links: by the names of client and server.

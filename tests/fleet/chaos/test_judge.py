@@ -267,7 +267,7 @@ def test_json_and_tables_hold_whatever_is_found(tmp_path: Path) -> None:
     assert (content["goodput"], content["measured_h"]) == (None, None)
     assert content["unreadable"] == ["learner-0.jsonl line 3"]
     text = (tmp_path / "chaos.md").read_text()
-    assert "| x | a/b | c d | **no** |" in text
+    assert r"| x | a\|b | c d | **no** |" in text
     assert "| kill | learner-1 | 2.0 |  |  |  |  | e / f |" in text
     assert "learner-0.jsonl line 3" in text
 

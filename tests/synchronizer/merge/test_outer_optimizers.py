@@ -13,7 +13,8 @@ from decoupled_diloco.layout import Strategy, TensorSpec, build_layout
 from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.outer.measuring import locally
 from decoupled_diloco.outer.optimizers.heloco import correcting
-from decoupled_diloco.settings import OUTER_OPTIMIZERS, RunSettings
+from decoupled_diloco.outer_registry import BUILT_IN
+from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.versions import SLAB, Version
 from synchronizer_server.fragments.merger import Merger, difference
 from tests.support.messages import raises
@@ -64,7 +65,7 @@ def test_the_correction_is_the_formula_and_neither_lengthens_nor_turns_away(c, s
     assert torch.equal(torch.cat([d, b]), before)
 
 
-@pytest.mark.parametrize("optimizer", [x for x in OUTER_OPTIMIZERS if x != "cgad"])
+@pytest.mark.parametrize("optimizer", [x for x in BUILT_IN if x != "cgad"])
 @examples(20)
 @given(rate=st.floats(0.1, 1.5), mu=MOMENTA, seed=st.integers(0, 999), size=st.integers(8, 40))
 @example(rate=0.7, mu=0.9, seed=1, size=SLAB + 5)

@@ -7,7 +7,7 @@ from typing import Any, Final
 import pytest
 import yaml
 
-from diloco_fleet.admin.kubernetes.cluster import Cluster, grpc_port
+from diloco_fleet.admin.kubernetes.cluster import _GROUPS, Cluster, grpc_port
 from diloco_fleet.chaos.conductor import Begin
 from diloco_fleet.chaos.injector import refuse_impossible
 from diloco_fleet.chaos.kubernetes import injector as kubernetes_injector
@@ -59,15 +59,17 @@ def granted(rules: list[dict[str, Any]], verb: str, resource: str, group: str) -
 
 def test_the_role_grants_whatever_is_asked_for() -> None:
     found = rules("access", "Role")
-    wanted = [*kubernetes_injector._WATCHING, ("create", "pods/portforward", ""), *RIGHTS]
+    wanted = [*kubernetes_injector._WATCHING, "create pods/portforward", *RIGHTS]
     wanted += [x for rights in kubernetes_injector._RIGHTS.values() for x in rights]
-    assert [x for x in wanted if not granted(found, *x)] == []
+    wanted += ["patch statefulsets"]
+    nodes = rules("nodes", "ClusterRole")
+    for verb, resource in map(str.split, wanted):
+        role = nodes if resource == "nodes" else found
+        assert granted(role, verb, resource, _GROUPS.get(resource, "")), (verb, resource)
     [lease] = [
         x["resourceNames"] for x in found if "get" in x["verbs"] and "leases" in x["resources"]
     ]
     assert lease == [LEASE]
-    nodes = rules("nodes", "ClusterRole")
-    assert all(granted(nodes, *right, "") for right in kubernetes_injector._OF_NODES)
 
 
 @pytest.mark.integration
