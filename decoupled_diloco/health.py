@@ -25,7 +25,7 @@ def cli() -> None:
 
 @cli.command()
 @click.argument("address", type=ADDRESSES)
-@click.option("--timeout", type=SECONDS, default=3.0, show_default=True, help="seconds to wait")
+@click.option("--timeout", type=SECONDS, default=3.0, help="seconds to wait")
 def serving(address: str, timeout: float) -> int:
     """Query the health service of the synchronizer at ADDRESS (host:port)."""
     check_serving(address, timeout_s=timeout)
@@ -38,9 +38,7 @@ def serving(address: str, timeout: float) -> int:
 @click.option(
     "--name-file", type=click.Path(path_type=Path), help="file with the id (--learner-id-file)"
 )
-@click.option(
-    "--max-age", type=SECONDS, default=0.0, show_default=True, help="seconds; 0 accepts any age"
-)
+@click.option("--max-age", type=SECONDS, default=0.0, help="seconds; 0 accepts any age")
 @click.option(
     "--stepped", is_flag=True, help="a learner must also have finished a step since its start"
 )

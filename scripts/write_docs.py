@@ -170,9 +170,10 @@ def _option_row(option: click.Option) -> tuple[str, str]:
     text = re.sub(r"\[(default: .*)\]", r"(\1)", option.help or "")
     if isinstance(option.type, click.Choice):
         text += f" (one of {', '.join(map(str, option.type.choices))})"
+    is_empty = option.default == "" or option.default is False
     if isinstance(option.show_default, str):
         text += f" (default: {option.show_default})"
-    elif option.show_default and isinstance(option.default, str | int | float | Path):
+    elif isinstance(option.default, str | int | float | Path) and not is_empty:
         text += f" (default: {option.default})"
     if option.required:
         text += " (required)"

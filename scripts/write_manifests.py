@@ -9,17 +9,21 @@ import math
 import re
 import sys
 import tomllib
+from collections.abc import Mapping
 from pathlib import Path
 
 from decoupled_diloco.codecs import AUTO, codec_names
 from decoupled_diloco.config.fields import Setting, settings_of
-from decoupled_diloco.config.spellings import TIME, number_pattern
+from decoupled_diloco.config.spellings import TIME
 from diloco_fleet.local.settings import SECTIONS
 from learner_client.config.automatic import GUESSES, SERVICES
 
 ROOT = Path(__file__).resolve().parents[1]
 CHART = ROOT / "k8s" / "chart"
 
+_DIGITS = "[0-9][0-9_]*"
+_DECIMAL = rf"({_DIGITS}(\.[0-9_]*)?|\.{_DIGITS})"
+_EXPONENT = "[eE][+-]?[0-9]+"
 _DERIVED = {"run": {"trainer_json"}, "trainer": {"total_global_steps", "num_shards", "corpus_hash"}}
 """By section of the chart's values, the settings that follow from others."""
 _OF_CORPUS = ("data", "text_field", "max_bad_fraction")
@@ -38,6 +42,19 @@ _VERSION_PREFIXES = {
     "Dockerfile": r"^ARG VERSION=",
     "k8s/chart/Chart.yaml": r"^version: |^appVersion: ",
 }
+
+
+def number_pattern(units: Mapping[str, float] | None = None, *, is_whole: bool = False) -> str:
+    """Returns a regular expression for the unsigned texts of numbers that `spellings` reads.
+
+    It cannot tell whether a fraction with an exponent or a unit, such as ``1.5k``, is whole.
+    """
+    forms = [rf"{_DIGITS}(\.0*)?|{_DECIMAL}{_EXPONENT}"]
+    if not is_whole:
+        forms = [f"{_DECIMAL}({_EXPONENT})?"]
+    if units:
+        forms.append(f"{_DECIMAL}({_EXPONENT})? *({'|'.join(units)})")
+    return f"^({'|'.join(forms)}) *$"
 
 
 def versioned_files() -> dict[Path, str]:

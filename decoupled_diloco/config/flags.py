@@ -8,7 +8,10 @@ import click
 
 from decoupled_diloco.config import spellings
 
-CONTEXT_SETTINGS: Final[dict[str, Any]] = {"help_option_names": ["-h", "--help"]}
+CONTEXT_SETTINGS: Final[dict[str, Any]] = {
+    "help_option_names": ["-h", "--help"],
+    "show_default": True,
+}
 """For the group of every program."""
 
 

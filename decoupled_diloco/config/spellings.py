@@ -21,9 +21,6 @@ TIME: Final = {
 TOKENS: Final = {"k": 1e3, "M": 1e6, "B": 1e9, "T": 1e12}
 
 _LARGEST_EXPONENT: Final = 18
-_DIGITS: Final = "[0-9][0-9_]*"
-_DECIMAL: Final = rf"({_DIGITS}(\.[0-9_]*)?|\.{_DIGITS})"
-_EXPONENT: Final = "[eE][+-]?[0-9]+"
 
 
 def whole_number(value: object, units: Mapping[str, float] | None = None) -> int:
@@ -49,20 +46,6 @@ def _exact(value: object, units: Mapping[str, float]) -> Decimal:
         return Decimal(str(value))
     except (ArithmeticError, KeyError) as error:
         raise ValueError(f"{value!r} is not a number") from error
-
-
-def number_pattern(units: Mapping[str, float] | None = None, *, is_whole: bool = False) -> str:
-    """Returns a regular expression for the unsigned texts that `number` or `whole_number` reads.
-
-    It serves checks outside Python, such as the chart's schema. It cannot tell whether a fraction
-    with an exponent or a unit, such as ``1.5k``, is whole.
-    """
-    forms = [rf"{_DIGITS}(\.0*)?|{_DECIMAL}{_EXPONENT}"]
-    if not is_whole:
-        forms = [f"{_DECIMAL}({_EXPONENT})?"]
-    if units:
-        forms.append(f"{_DECIMAL}({_EXPONENT})? *({'|'.join(units)})")
-    return f"^({'|'.join(forms)}) *$"
 
 
 def keyword(text: str) -> str:

@@ -12,26 +12,9 @@ from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1 import types_pb2
 
 _FIELDS: Final = {
-    "run_id": "run_id",
-    "num_fragments": "num_fragments",
-    "sync_interval": "sync_interval",
-    "overlap": "overlap",
-    "quorum": "quorum",
-    "num_learners": "num_learners",
-    "strategy": "strategy",
-    "codec_up": "codec_up",
-    "codec_down": "codec_down",
-    "error_feedback": "error_feedback",
-    "error_feedback_decay": "error_feedback_decay",
-    "total_global_steps": "total_global_steps",
-    "heartbeat_timeout_s": "heartbeat_timeout_seconds",
-    "heartbeat_interval_s": "heartbeat_interval_seconds",
-    "push_timeout_s": "push_timeout_seconds",
-    "trainer_json": "trainer_json",
-    "lease_timeout_s": "lease_timeout_seconds",
-    "data_mode": "data",
-    "data_length": "data_length",
-    "data_lease_length": "data_lease_length",
+    "data_mode" if field == "data" else field.replace("_seconds", "_s"): field
+    for field in types_pb2.RunSettings.DESCRIPTOR.fields_by_name
+    if field not in ("strategy_is_auto", "others_json")
 }
 """The settings that have a field of their own. All others travel in ``others_json``."""
 

@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field, replace
-from itertools import chain, islice
+from itertools import batched, chain
 from pathlib import Path
 from typing import Any, Final, Self, TextIO, get_args
 
@@ -175,12 +175,6 @@ def summary_path(journal: Path) -> Path:
     return journal.with_name(f"{journal.name}.summary")
 
 
-def batches(lines: Iterable[Line]) -> Iterator[list[Line]]:
-    """Yields the lines in lists of at most `BATCH_LINES`."""
-    remaining = iter(lines)
-    return iter(lambda: list(islice(remaining, BATCH_LINES)), [])
-
-
 def fold_old_segments(journal: Path) -> Iterator[None]:
     """Replaces all segments but the newest by the summary. Yields after each batch of lines.
 
@@ -193,7 +187,7 @@ def fold_old_segments(journal: Path) -> Iterator[None]:
     for end, path in segments_of(journal)[:-1]:
         if end > summary.end:
             with _open(path) as file:
-                for batch in batches(numbered(path.name, file)):
+                for batch in batched(numbered(path.name, file), BATCH_LINES, strict=False):
                     summary.add(batch)
                     yield
             summary.end = end

@@ -27,11 +27,14 @@ _MOST_LEARNERS: Final = 10_000
 
 _dir_option: Final = click.option(
     "--dir", "root", type=click.Path(path_type=Path), default=Path("certs"),
-    show_default=True, help="folder for the CA and everything it issues",
+    help="folder for the CA and everything it issues",
 )  # fmt: skip
 
 _run_option: Final = click.option(
-    "--run-id", default="", help="the only run that accepts the certificates [default: any]"
+    "--run-id",
+    default="",
+    show_default=False,
+    help="the only run that accepts the certificates [default: any]",
 )
 
 
@@ -61,7 +64,7 @@ def days_option[F: Callable[..., Any]](
 ) -> Callable[[F], F]:
     """Returns the option ``--days``. Without a limit, the authority's validity is the limit."""
     return click.option(
-        "--days", type=_Days(min=0.0, min_open=True, max=most), default=default, show_default=True,
+        "--days", type=_Days(min=0.0, min_open=True, max=most), default=default,
         help="validity period in days" + ("" if most else ", or inf for as long as the authority"),
     )  # fmt: skip
 
@@ -76,7 +79,7 @@ def command() -> None:
 
 
 @command.command("init")
-@click.option("--name", default=AUTHORITY_NAME, show_default=True, help="name of the CA")
+@click.option("--name", default=AUTHORITY_NAME, help="name of the CA")
 @days_option(AUTHORITY_DAYS, most=36500.0)
 @_folder_options
 def init_command(name: str, days: float, root: Path, keep: bool, overwrite: bool) -> None:
@@ -138,7 +141,6 @@ def issue_command(
     multiple=True,
     metavar="NAME",
     default=("synchronizer", "standby"),
-    show_default=True,
     help="name of a synchronizer; repeatable",
 )
 @click.option(
@@ -146,7 +148,6 @@ def issue_command(
     multiple=True,
     metavar="PREFIX=N",
     default=("learner=3",),
-    show_default=True,
     help="N learners PREFIX-0, PREFIX-1, ...; repeatable",
 )
 @click.option(
@@ -249,10 +250,7 @@ def _counted(text: str, flag: str, noun: str, most: int, example: str) -> tuple[
     help="print the Secrets of the learners PREFIX-0, PREFIX-1, ... and of relay/PREFIX, if that "
     "is issued, instead of the hub's",
 )  # fmt: skip
-@click.option(
-    "--dir", "root", type=click.Path(path_type=Path), default=Path("certs"), show_default=True,
-    help="folder of the certificates",
-)  # fmt: skip
+@_dir_option
 def secrets_command(datacenter: str | None, root: Path) -> None:
     """Print issued certificates and their keys as Kubernetes Secrets for the Helm chart.
 

@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 from datetime import datetime
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 import click
 
@@ -58,12 +58,9 @@ def list_command() -> None:
     "--injector",
     type=click.Choice(["process", "docker", "kubernetes"]),
     default="process",
-    show_default=True,
     help="where to inject faults: local processes, containers or pods",
 )
-@click.option(
-    "--seed", type=INTEGER, default=0, show_default=True, help="seed of the fault schedule"
-)
+@click.option("--seed", type=INTEGER, default=0, help="seed of the fault schedule")
 @click.option(
     "--attach",
     type=click.Path(path_type=Path),
@@ -74,9 +71,7 @@ def list_command() -> None:
     "--project",
     help="docker: Compose project of the fleet [default: the one of this folder]",
 )
-@click.option(
-    "--namespace", default=NAMESPACE, show_default=True, help="kubernetes: namespace of the fleet"
-)
+@click.option("--namespace", default=NAMESPACE, help="kubernetes: namespace of the fleet")
 @click.option(
     "--context",
     multiple=True,
@@ -87,7 +82,6 @@ def list_command() -> None:
     "--partition",
     type=click.Choice(["auto", "filter", "policy"]),
     default="auto",
-    show_default=True,
     help="kubernetes: cut pods off with a packet filter inside them or with NetworkPolicies; auto "
     "takes the filter where the clusters admit it",
 )
@@ -266,8 +260,7 @@ def _lock(fleet: _Fleet, interruption: Interruption, stack: ExitStack) -> list[C
     return clusters
 
 
-@dataclass(frozen=True, slots=True)
-class _Experiment:
+class _Experiment(NamedTuple):
     """A scenario with everything that it needs."""
 
     scenario: Scenario
@@ -299,12 +292,11 @@ def _why_skipped(scenario: Scenario, injector: Injector) -> str:
 
 def _refuse(experiment: _Experiment) -> None:
     """Raises if the experiment cannot run. Closes the injector, which has started nothing."""
-    scenario = experiment.scenario
-    seed = experiment.seed
-    with closing(experiment.injector) as injector:
+    scenario, seed, schedule, injector, _ = experiment
+    with closing(injector):
         refuse_impossible(injector, scenario)
         injector.check_machine()
-    if not experiment.schedule:
+    if not schedule:
         raise UsageError(
             Reason.CONFIG_INVALID,
             f"scenario {scenario.name}: seed {seed} schedules no fault within "
@@ -317,14 +309,11 @@ def _run_one(experiment: _Experiment, runtime: Runtime) -> str:
     # Imported late, so that `diloco chaos list` does not import torch.
     from diloco_fleet.chaos.timeline import write_timeline
 
-    scenario = experiment.scenario
-    folder = experiment.folder
-    with experiment.injector as injector:
+    scenario, seed, schedule, injector, folder = experiment
+    with injector:
         with storage_errors(folder, "creating"):
             folder.mkdir(parents=True, exist_ok=True)
-        result, metrics = run_scenario(
-            scenario, experiment.schedule, injector, runtime, seed=experiment.seed
-        )
+        result, metrics = run_scenario(scenario, schedule, injector, runtime, seed=seed)
         # Write the result before closing the injector, which may fail.
         for line in summary_lines(result):
             runtime.echo(line)

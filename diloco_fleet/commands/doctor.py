@@ -62,7 +62,6 @@ _COLOURS: Final = {Status.OK: "green", Status.WARN: "yellow", Status.FAIL: "red"
     "--role",
     type=click.Choice([Role.LEARNER.value, Role.SYNCHRONIZER.value, _SHARD, Role.RELAY.value]),
     default=Role.LEARNER.value,
-    show_default=True,
     help="role of the process that will run on this machine",
 )
 @click.option(
@@ -84,7 +83,6 @@ _COLOURS: Final = {Status.OK: "green", Status.WARN: "yellow", Status.FAIL: "red"
     "--probe-seconds",
     type=SecondsRange(0, 60),
     default=2.0,
-    show_default=True,
     help="duration of the bandwidth test in each direction; 0 skips it",
 )
 @click.option(
@@ -97,7 +95,6 @@ _COLOURS: Final = {Status.OK: "green", Status.WARN: "yellow", Status.FAIL: "red"
     "--wait-seconds",
     type=SecondsRange(0, min_open=True),
     default=120.0,
-    show_default=True,
     help="time that --island waits for another node",
 )
 @click.option("--json", "as_json", is_flag=True, help="print one JSON object")

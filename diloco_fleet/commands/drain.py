@@ -8,7 +8,9 @@ from diloco_fleet.admin.target import RUN_HELP, fleet_options
 
 @click.command(epilog=RUN_HELP)
 @click.argument("learner")
-@click.option("--reason", default="", help="reason to write to the learner's log")
+@click.option(
+    "--reason", default="", show_default=False, help="reason to write to the learner's log"
+)
 @fleet_options
 def command(learner: str, reason: str, **fleet: object) -> None:
     """Ask a learner to finish its step and leave.

@@ -104,7 +104,6 @@ def _report(model: PublishedModel, export: Export, out: Path | Url) -> None:
     "--names",
     type=click.Choice(["auto", "adapter", "state-dict", "parameters"]),
     default="auto",
-    show_default=True,
     help="name the tensors as a PEFT adapter, state_dict() or named_parameters() does; auto is "
     "as save_pretrained for transformers, else state-dict, and for a PEFT model also adapter",
 )
@@ -112,20 +111,13 @@ def _report(model: PublishedModel, export: Export, out: Path | Url) -> None:
     "--dtype",
     type=click.Choice(["model", "float32"]),
     default="model",
-    show_default=True,
     help="the model's own dtypes, or the full precision of the shared model",
 )
-@click.option(
-    "--max-shard-size",
-    default="5GB",
-    show_default=True,
-    help="a larger model is split into several files",
-)
+@click.option("--max-shard-size", default="5GB", help="a larger model is split into several files")
 @click.option(
     "--timeout",
     type=SecondsRange(min=0),
     default=10.0,
-    show_default=True,
     help="how long to retry an address that fails, in seconds",
 )
 @fleet_options

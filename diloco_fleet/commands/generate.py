@@ -1,6 +1,7 @@
 """``diloco generate``: samples text from a run's model."""
 
 from pathlib import Path
+from typing import Any
 
 import click
 
@@ -16,33 +17,24 @@ from diloco_fleet.run_files import RUNS_FOLDER, RunFiles, find_run, folder_of
 @click.argument("run", required=False)
 @click.option("--run-dir", help="the same as RUN")
 @click.option("--model", type=click.Path(path_type=Path), help="folder of an exported model")
-@click.option("--prompt", default="The ", show_default=True, help="beginning of the text")
-@click.option("--tokens", type=INTEGER, default=200, show_default=True, help="tokens to generate")
+@click.option("--prompt", default="The ", help="beginning of the text")
+@click.option("--tokens", "num_tokens", type=INTEGER, default=200, help="tokens to generate")
 @click.option(
     "--temperature",
     type=float,
     default=0.8,
-    show_default=True,
     help="0 picks the most likely token; 1 samples from the model's distribution",
 )
 @click.option(
-    "--top-k",
-    type=INTEGER,
-    default=0,
-    show_default=True,
-    help="sample from the k most likely tokens; 0 for all",
+    "--top-k", type=INTEGER, default=0, help="sample from the k most likely tokens; 0 for all"
 )
-@click.option("--seed", type=INTEGER, default=0, show_default=True, help="random seed")
+@click.option("--seed", type=INTEGER, default=0, help="random seed")
 def command(
-    *,
     run: str | None,
     run_dir: str | None,
     model: Path | None,
     prompt: str,
-    tokens: int,
-    temperature: float,
-    top_k: int,
-    seed: int,
+    **sampling: Any,  # noqa: ANN401
 ) -> None:
     """Sample text from the model of a run.
 
@@ -60,8 +52,4 @@ def command(
                 f"{files.root} trained your own script's model, which only that script can run; "
                 "`diloco export` writes its weights",
             )
-    click.echo(
-        sample_text(
-            model, prompt, num_tokens=tokens, temperature=temperature, top_k=top_k, seed=seed
-        )
-    )
+    click.echo(sample_text(model, prompt, **sampling))

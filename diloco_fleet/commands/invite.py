@@ -34,14 +34,25 @@ from learner_client.config.addresses import read_addresses
     help="comma-separated host:port at which sites reach the synchronizers [default: as they "
     "advertise]",
 )
-@click.option("--relay", metavar="SITE", default="", help="admit this site's relay, and no learner")
+@click.option(
+    "--relay",
+    metavar="SITE",
+    default="",
+    show_default=False,
+    help="admit this site's relay, and no learner",
+)
 @click.option("--host", "hosts", multiple=True, help="name or address of that relay; repeatable")
 @click.option(
     "--authority",
     type=click.Path(path_type=Path),
     help="sign with this folder's ca.key instead of asking the hub; needs --hub and --run-id",
 )
-@click.option("--run-id", default="", help="with --authority, the run that the code admits to")
+@click.option(
+    "--run-id",
+    default="",
+    show_default=False,
+    help="with --authority, the run that the code admits to",
+)
 @fleet_options
 def command(
     *,

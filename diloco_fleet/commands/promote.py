@@ -18,7 +18,7 @@ from diloco_fleet.admin.target import RUN_HELP, fleet_options, open_target
 @click.option("--lost-hub", is_flag=True, help="confirm that the leader will not return")
 @click.option("--yes", is_flag=True, help="do not ask for confirmation")
 @click.option(
-    "--timeout", "timeout_s", type=SecondsRange(min=0.0), default=60.0, show_default=True,
+    "--timeout", "timeout_s", type=SecondsRange(min=0.0), default=60.0,
     help="seconds to wait for the standby to become the leader",
 )  # fmt: skip
 @fleet_options

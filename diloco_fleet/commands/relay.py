@@ -50,7 +50,12 @@ def _addresses(flag: str, text: str) -> tuple[str, ...]:
     envvar="DILOCO_JOIN_CODE",
     help="code from `diloco invite --relay SITE`, or a file with it, instead of TLS files",
 )
-@click.option("--run-id", default="", help="id of the run to serve [default: whichever is served]")
+@click.option(
+    "--run-id",
+    default="",
+    show_default=False,
+    help="id of the run to serve [default: whichever is served]",
+)
 @click.option("--address", help=f"host:port to listen on [default: {_DEFAULTS['address']}]")
 @click.option(
     "--advertise",

@@ -31,7 +31,7 @@ _MOST_AHEAD: Final = 8
 @click.option("--decisions", is_flag=True, help="compare only the leader's decisions")
 @click.option("--until", type=click.IntRange(min=1), help="stop after this global step")
 @click.option("--data", multiple=True, help="run directory, corpus or text [default: the run's]")
-@click.option("--device", default="cpu", show_default=True, help="device to train on")
+@click.option("--device", default="cpu", help="device to train on")
 @click.option("--preset", help="size of the model, for a synthetic tape")
 @click.option("--batch-size", type=INTEGER, help="sequences per inner step, for a synthetic tape")
 @click.option("--sequence-length", type=INTEGER, help="tokens per sequence, for a synthetic tape")

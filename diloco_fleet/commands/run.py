@@ -178,7 +178,6 @@ class _RunCommand(GroupedCommand, TakesCommand, TakesFiles):
     group=Group.MONITORING,
     type=click.Choice(LOG_FORMATS),
     default="text",
-    show_default=True,
     help="log format of all processes",
 )
 @click.option(

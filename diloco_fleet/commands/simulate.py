@@ -36,7 +36,6 @@ _OF_RUN: Final = (
     "--mode",
     type=click.Choice(get_args(Mode)),
     default="auto",
-    show_default=True,
     help="exact simulates every event; skip fast-forwards if no round is disturbed, with the "
     "same result",
 )

@@ -18,7 +18,7 @@ from diloco_fleet.run_files import RUNS_FOLDER, RunFiles, find_run, folder_of
 
 @click.command(epilog=RUN_HELP)
 @click.argument("what", nargs=-1, metavar="[list|delete NAME] [RUN]")
-@click.option("--wait/--no-wait", default=True, show_default=True, help="wait for completion")
+@click.option("--wait/--no-wait", default=True, help="wait for completion")
 @click.option(
     "--timeout", "timeout_s", type=SecondsRange(min=0.0), show_default="600 without progress",
     help="seconds to wait for the next round, and again for the learner checkpoints",

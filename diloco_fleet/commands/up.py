@@ -29,11 +29,11 @@ from diloco_fleet.admin.kubernetes.waiting import Waiter, first_job, is_training
 def project_options[F: Callable[..., Any]](function: F) -> F:
     """Adds the options that `diloco up` and `diloco down` share."""
     file = click.option(
-        "--file", type=click.Path(path_type=Path), default=FILE, show_default=True,
+        "--file", type=click.Path(path_type=Path), default=FILE,
         help="the project's clusters, as `diloco init` writes them",
     )  # fmt: skip
     timeout = click.option(
-        "--timeout", type=SECONDS, default=1200.0, show_default=True,
+        "--timeout", type=SECONDS, default=1200.0,
         help="seconds to wait for each address, first step or stop",
     )  # fmt: skip
     return file(timeout(function))

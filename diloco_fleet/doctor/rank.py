@@ -15,13 +15,12 @@ import torch
 import torch.distributed as dist
 from torch.distributed import PrefixStore, TCPStore  # type: ignore[attr-defined]
 
-from decoupled_diloco.processes import prctl
+from diloco_fleet.local.launch import die_with_parent
 
 NUM_BYTES: Final = {"cpu": 16 << 20, "cuda": 256 << 20}
 """The size of the all-reduce. That for GPUs is large enough to fill a fast network."""
 
 _REPEATS: Final = 5
-_PR_SET_PDEATHSIG: Final = 1
 
 
 class Slot(NamedTuple):
@@ -70,7 +69,7 @@ def time_all_reduce(slot: Slot) -> float:
 def main() -> None:
     """Runs the rank. It ends with the doctor, even inside a collective."""
     if sys.platform == "linux":
-        prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+        die_with_parent(os.getppid(), signal.SIGKILL)
     try:
         line = repr(time_all_reduce(Slot(*json.loads(sys.argv[1]))))
         code = 0

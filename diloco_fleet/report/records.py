@@ -6,6 +6,7 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cached_property
+from itertools import batched
 from pathlib import Path
 from typing import Final
 
@@ -25,7 +26,7 @@ from decoupled_diloco.telemetry.records import (
     parse_lines,
 )
 from decoupled_diloco.telemetry.segments import end_of, read_range, split_name
-from decoupled_diloco.telemetry.summary import BATCH_LINES, Summary, batches, open_journal
+from decoupled_diloco.telemetry.summary import BATCH_LINES, Summary, open_journal
 from decoupled_diloco.values.curves import Curve
 from diloco_fleet.run_files import FLEET, is_synchronizer
 
@@ -224,8 +225,8 @@ def _tail(path: Path, num_bytes: int = _TAIL_BYTES) -> str:
 
 def _newest(lines: Iterable[Line], count: int, summary: Summary) -> list[Line]:
     """Returns at least the last ``count`` lines, and folds the others into the summary."""
-    kept: deque[list[Line]] = deque()
-    for batch in batches(lines):
+    kept: deque[tuple[Line, ...]] = deque()
+    for batch in batched(lines, BATCH_LINES, strict=False):
         kept.append(batch)
         if len(kept) > count // BATCH_LINES + 2:
             summary.add(kept.popleft())

@@ -268,7 +268,7 @@ def test_json_and_tables_hold_whatever_is_found(tmp_path: Path) -> None:
     assert content["unreadable"] == ["learner-0.jsonl line 3"]
     text = (tmp_path / "chaos.md").read_text()
     assert r"| x | a\|b | c d | **no** |" in text
-    assert "| kill | learner-1 | 2.0 |  |  |  |  | e / f |" in text
+    assert r"| kill | learner-1 | 2.0 |  |  |  |  | e \| f |" in text
     assert "learner-0.jsonl line 3" in text
 
 
