@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ctypes
 import os
+from array import array
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import cache, partial
@@ -19,6 +20,7 @@ if TYPE_CHECKING:
     from decoupled_diloco.kernels.machine_code import Loops
 
 
+Memory = Floats | memoryview
 State = tuple[Floats, Floats, Floats]
 """Published copy, residual and momentum."""
 
@@ -49,21 +51,42 @@ def bind[T](loop: Callable[..., T], memory: object, *arguments: object) -> Calla
     return work
 
 
-def copy(source: Floats | memoryview, target: Floats | memoryview) -> None:
+def copy(source: Memory, target: Memory) -> None:
     """Copies contiguous memory into as many other bytes, without the GIL."""
     size = memoryview(target).nbytes
-    # The C library's copy reads each line of the target first, unless it is far larger than this.
-    move = ctypes.memmove if size < _LEAST_STREAMED_BYTES else load().copy
-    move(address_of(target, size, writes=True), address_of(source, size), size)
+    if size < _LEAST_STREAMED_BYTES:
+        ctypes.memmove(address_of(target, size, writes=True), address_of(source, size), size)
+    else:
+        stream([(target, source)])
 
 
-def carry_over(
-    values: Floats | memoryview, pushed: Floats | memoryview, published: Floats | memoryview
-) -> None:
-    """Turns ``values`` into ``(values - pushed) + published``. All are separate fp32 [n]."""
-    count = values.nbytes // 4
-    sources = (address_of(x, 4 * count) for x in (pushed, published))
-    load().carry_over(address_of(values, 4 * count, writes=True), *sources, count)
+def stream(jobs: Sequence[tuple[Memory, Memory]]) -> None:
+    """Copies (target, source) pairs past the caches.
+
+    The C library's copy reads each line of the target first, unless it is far larger than a tensor.
+    """
+    _run_jobs(load().stream_all, jobs)
+
+
+def carry_over(jobs: Sequence[tuple[Memory, Memory, Memory]]) -> None:
+    """Turns each (values, pushed, published) into ``(values - pushed) + published``, in place.
+
+    The three are separate fp32 [n].
+    """
+    _run_jobs(load().carry_over, jobs)
+
+
+def _run_jobs(loop: Callable[[int, int], object], jobs: Sequence[tuple[Memory, ...]]) -> None:
+    """Runs a loop on a table, with a row of each job's size in bytes, target and sources.
+
+    One call does all jobs, because each of them evicts the interpreter from the processor's caches.
+    """
+    table = array("q")
+    for target, *sources in jobs:
+        size = memoryview(target).nbytes
+        table.extend((size, address_of(target, size, writes=True)))
+        table.extend(address_of(source, size) for source in sources)
+    loop(table.buffer_info()[0], len(jobs))
 
 
 def outer_step(

@@ -271,38 +271,47 @@ def outer_step(
     return bool(add_in_any_order(0.0, to_doubles(flaws)) == 0)
 
 
-@compiled(*["int64"] * 4)
-def carry_over(values_at: int, pushed_at: int, published_at: int, count: int) -> None:
-    """Turns the values into ``(values - pushed) + published``."""
-    values = pointer_to(values_at, float32)
-    pushed = pointer_to(pushed_at, float32)
-    published = pointer_to(published_at, float32)
-    for i in range(0, count, WIDTH):
-        prefetch(values, i)
-        prefetch(pushed, i)
-        prefetch(published, i)
-        moved = load(values, i, count - i) - load(pushed, i, count - i)
-        store(values, i, count - i, moved + load(published, i, count - i))
+@compiled("int64", "int64")
+def carry_over(jobs_at: int, num_jobs: int) -> None:
+    """Does `backend.carry_over` for int64 [jobs, 4]: bytes, values, pushed and published."""
+    for k in range(num_jobs):
+        job = pointer_to(jobs_at + 32 * k, int64)
+        count = job[0] // 4
+        values = pointer_to(job[1], float32)
+        pushed = pointer_to(job[2], float32)
+        published = pointer_to(job[3], float32)
+        for i in range(0, count, WIDTH):
+            prefetch(values, i)
+            prefetch(pushed, i)
+            prefetch(published, i)
+            moved = load(values, i, count - i) - load(pushed, i, count - i)
+            store(values, i, count - i, moved + load(published, i, count - i))
 
 
-@compiled(*["int64"] * 3)
-def copy(target_at: int, source_at: int, num_bytes: int) -> None:
-    """Like ``memcpy`` for at least 512 bytes, but the target's whole lines bypass the caches."""
-    start = -target_at % _LINE_BYTES
-    stop = num_bytes - (num_bytes - start) % _LINE_BYTES
-    for low, high in ((0, start), (stop, num_bytes)):
-        for i in range(low, high, WIDTH):
-            values = load(pointer_to(source_at, uint8), i, high - i)
-            store(pointer_to(target_at, uint8), i, high - i, values)
-    source = pointer_to(source_at + start, int32)
-    target = pointer_to(target_at + start, int32)
-    count = (stop - start) // 4
+@inlined
+def _stream_lines(target_at: int, source_at: int, num_lines: int) -> None:
+    source = pointer_to(source_at, int32)
+    target = pointer_to(target_at, int32)
     # The processor reads ahead only within a page, so four places at once keep the memory busier.
     # They lie an odd number of lines apart, or else they would compete for the same cache sets.
-    part = ((count // (4 * WIDTH) - 1) | 1) * WIDTH
+    part = max((num_lines // 4 - 1) | 1, 0) * WIDTH
     for i in range(0, part, WIDTH):
         for k in range(4):
             stream(target, k * part + i, WIDTH, load(source, k * part + i, WIDTH))
-    for i in range(4 * part, count, WIDTH):
+    for i in range(4 * part, num_lines * WIDTH, WIDTH):
         stream(target, i, WIDTH, load(source, i, WIDTH))
+
+
+@compiled("int64", "int64")
+def stream_all(jobs_at: int, num_jobs: int) -> None:
+    """Does `backend.stream` for int64 [jobs, 3]: bytes, target and source."""
+    for k in range(num_jobs):
+        job = pointer_to(jobs_at + 24 * k, int64)
+        start = min(-job[1] % _LINE_BYTES, job[0])
+        num_lines = (job[0] - start) // _LINE_BYTES
+        _stream_lines(job[1] + start, job[2] + start, num_lines)
+        for low, high in ((0, start), (start + num_lines * _LINE_BYTES, job[0])):
+            for i in range(low, high, WIDTH):
+                values = load(pointer_to(job[2], uint8), i, high - i)
+                store(pointer_to(job[1], uint8), i, high - i, values)
     finish_streams()

@@ -43,8 +43,8 @@ _WORD: Final = ctypes.c_int64
 _ARGUMENTS: Final[dict[str, list[Any]]] = {
     "combine": [_WORD] * 13,
     "outer_step": [*[ctypes.c_double] * 3, *[_WORD] * 17],
-    "carry_over": [_WORD] * 4,
-    "copy": [_WORD] * 3,
+    "carry_over": [_WORD] * 2,
+    "stream_all": [_WORD] * 2,
 }
 """The signatures in `loops`, with each tuple written out."""
 
@@ -64,7 +64,7 @@ class Loops:
         self.combine = self._function("combine")
         self.outer_step = self._function("outer_step")
         self.carry_over = self._function("carry_over")
-        self.copy = self._function("copy")
+        self.stream_all = self._function("stream_all")
 
     def _function(self, name: str) -> Callable[..., bool]:
         # Numba passes pointers to the result and to an exception first, and returns a status.

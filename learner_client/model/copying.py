@@ -100,12 +100,12 @@ def carry_over(
             now.copy_(tensor)
             results.append((tensor, carried_over(now, before, new)))
         elif all(map(_is_streamed, operands)):
-            streamed.append([_memory_of(x) for x in operands])
+            streamed.append((_memory_of(tensor), _memory_of(before), _memory_of(new)))
             torch.autograd.graph.increment_version(tensor)
         else:
             carried_over(tensor, before, new)
-    for memory in streamed:  # back to back, as in `copy_all`
-        kernels.carry_over(*memory)
+    if streamed:
+        kernels.carry_over(streamed)
     copy_all(results)
 
 
@@ -124,15 +124,14 @@ def copy_all(pairs: Iterable[tuple[torch.Tensor, torch.Tensor]]) -> None:
     streamed = []
     for target, source in pairs:
         if _is_streamed(target) and _is_streamed(source):
-            streamed.append((_memory_of(source), _memory_of(target), source, target))
+            streamed.append((target, source))
             torch.autograd.graph.increment_version(target)
             continue
         targets, sources = alike.setdefault((target.dtype, source.dtype), ([], []))
         targets.append(target)
         sources.append(source)
-    # These run back to back, because each evicts the interpreter from the processor's caches.
-    for read, written, *_owners in streamed:
-        kernels.copy(read, written)
+    if streamed:
+        kernels.stream([(_memory_of(target), _memory_of(source)) for target, source in streamed])
     for targets, sources in alike.values():
         copy_each(targets, sources)
 

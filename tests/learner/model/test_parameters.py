@@ -164,8 +164,8 @@ def test_an_optimizer_sees_written_fragments():
 
 @pytest.mark.parametrize(("num_threads", "num_streamed"), [(1, 2), (2, 0)])
 def test_large_tensors_are_copied_as_torch_would_copy_them(monkeypatch, num_threads, num_streamed):
-    streamed, copy = [], kernels.copy
-    monkeypatch.setattr(kernels, "copy", lambda *vectors: streamed.append(copy(*vectors)))
+    streamed, stream = [], kernels.stream
+    monkeypatch.setattr(kernels, "stream", lambda jobs: streamed.append(stream(jobs)))
     monkeypatch.setattr(torch, "get_num_threads", lambda: num_threads)
     model = nn.ParameterList(torch.randn(515, 513) for _ in range(3))
     model[1].data, model[2].data = model[1].data.t(), model[2].data.bfloat16()

@@ -38,7 +38,7 @@ def kernel(name: str):
     call = {
         "combine": partial(Sum(vectors[0])._work(coded), 0, SIZE),
         "outer_step": partial(loops.outer_step, *step),
-        "carry_over": partial(loops.carry_over, *at[:3], SIZE),
+        "carry_over": partial(backend.carry_over, [tuple(vectors[:3])]),
         "copy": partial(backend.copy, *vectors[:2]),
         "BLAS": partial(linalg.multiply, *vectors[:2].reshape(2, 512, -1)[:, :, :512]),
     }[name]

@@ -195,6 +195,15 @@ def test_a_copy_keeps_every_bit_at_any_alignment(offset):
         assert room == bytes(offset) + data[1:] + bytes(1)
 
 
+@pytest.mark.parametrize("offset", [0, 1, 16, 63])
+def test_one_call_streams_memory_of_any_sizes(offset):
+    rng = np.random.default_rng(offset)
+    sources = [rng.bytes(length) for length in (0, *LENGTHS)]
+    rooms = [bytearray(offset + len(source) + 1) for source in sources]
+    backend.stream([(memoryview(x)[offset:-1], y) for x, y in zip(rooms, sources, strict=True)])
+    assert rooms == [bytes(offset) + source + bytes(1) for source in sources]
+
+
 @pytest.mark.each_value
 @pytest.mark.parametrize("layout", [FORMATS[0], Format(Kind.INT4, 128), Format(Kind.INT8, 1024)])
 @pytest.mark.parametrize("length", [SLAB - 1, SLAB, 5 * SLAB + 700])
@@ -302,7 +311,8 @@ def test_no_loop_reads_or_writes_beyond_a_vector(layout):
         units = Units([length - length // 3, length // 3] if length > 2 else [length])
         total = Sum(Coded(length, source), Term(a, np.full(len(units), 0.5)), units=units)
         total.encode_to(Coded(length, target), b)
-        backend.carry_over(c, a, b)
+        backend.carry_over([(c, a, b)])
+        backend.stream([(new[0], a)])
         assert backend.outer_step((a, b, c), source, OPTIMIZERS["nesterov"], tuple(new), target)
         assert np.isfinite(total.norms()).all()
 
@@ -405,10 +415,10 @@ def test_the_outer_step_refuses_invalid_arguments():
 @pytest.mark.parametrize("flavor", FLAVORS)
 def test_carrying_over_equals_the_formulas(flavor):
     rng = np.random.default_rng(0)
-    for length in LENGTHS:
-        ours, pushed, published = (awkward(rng, length, flavor) for _ in range(3))
-        theirs = ours.copy()
-        backend.carry_over(ours, pushed, published)
+    jobs = [tuple(awkward(rng, length, flavor) for _ in range(3)) for length in LENGTHS]
+    before = [values.copy() for values, _, _ in jobs]
+    backend.carry_over(jobs)
+    for (ours, pushed, published), theirs in zip(jobs, before, strict=True):
         formulas.carry_over(theirs, pushed, published)
         assert canonical(ours) == canonical(theirs)
 
@@ -417,7 +427,7 @@ def test_carrying_over_refuses_invalid_arguments():
     valid = {name: floats() for name in ("values", "pushed", "published")}
     each = [floats(N - 1), floats(N + 1), floats(2 * N)[::2]]
     wrong = dict.fromkeys(valid, each) | {"values": [*each, read_only()]}
-    assert_each_is_refused(backend.carry_over, valid, wrong)
+    assert_each_is_refused(lambda *job: backend.carry_over([job]), valid, wrong)
 
 
 def test_copy_refuses_invalid_arguments():

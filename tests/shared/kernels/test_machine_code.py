@@ -93,7 +93,7 @@ def results() -> list[object]:
         digests = backend.outer_step(
             old, gradient.buffers, (0.7, 0.9, 0.9, True), tuple(new), update
         )
-        backend.carry_over(values, *old[:2])
+        backend.carry_over([(values, *old[:2])])
         found += digests, contents(update), canonical(new), canonical(values)
     return found
 
