@@ -100,6 +100,8 @@ class Fleet(ProcessSet):
     def settle(self) -> None:
         """Waits until the standby is in sync and background work, such as checkpoints, is done."""
         self.wait_for_standby()
+        # A snapshot mostly waits for the disk, so its CPU time does not show it.
+        self.wait_until(lambda: not self.leader.gauge("diloco_snapshot_pending"))
         self.wait_until_idle([x.process for x in (self.leader, *self.standbys)])
 
     def wait_for_standby(self) -> None:

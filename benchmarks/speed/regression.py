@@ -22,6 +22,8 @@ CODECS: Final = ("bf16", "int4")
 _SYNCS_PER_TURN: Final = 2
 _LONG_TURN: Final = 4
 """A turn of the hub or of the step takes about as long as so many turns of syncs."""
+_WARM_UP_SYNCS: Final = 6
+"""The hub's memory grows for four syncs, and its first automatic snapshot follows the fifth."""
 _WIDE: Final = 2048
 _STALL: Final = (30.0, 16, 0.2, FAST)
 """Millions of parameters, steps, seconds per step and recipe, for `stall.run_fleet`."""
@@ -35,7 +37,8 @@ def sync_seconds(
     def measure(fleet: Fleet) -> float:
         return mean(fleet.synchronise().seconds for _ in range(_SYNCS_PER_TURN))
 
-    return _in_turns([running(x, millions, codec, LEARNERS) for x in sources], measure, turns)
+    fleets = [running(x, millions, codec, LEARNERS) for x in sources]
+    return _in_turns(fleets, measure, turns, _WARM_UP_SYNCS)
 
 
 def hub_seconds(sources: Sequence[Path], millions: float, turns: int) -> list[list[float]]:
@@ -48,7 +51,7 @@ def hub_seconds(sources: Sequence[Path], millions: float, turns: int) -> list[li
         return fleet.leader.process.cpu_s() - began
 
     fleets = [running(x, millions, "int4", LEARNERS, recipe=FAST, width=_WIDE) for x in sources]
-    return _in_turns(fleets, measure, turns)
+    return _in_turns(fleets, measure, turns, 1)
 
 
 def step_seconds(released: Path, turns: int) -> list[list[float]]:
@@ -61,8 +64,9 @@ def _in_turns(
     starts: Sequence[AbstractContextManager[Fleet]],
     measure: Callable[[Fleet], float],
     turns: int,
+    warm_up_syncs: int,
 ) -> list[list[float]]:
-    """Measures each fleet, after one sync that warms up.
+    """Measures each fleet, after some syncs that warm up.
 
     The fleets take turns, because the speed of a shared machine drifts within a minute.
     """
@@ -71,7 +75,8 @@ def _in_turns(
         fleets = [stack.enter_context(x) for x in starts]
         for fleet in fleets:
             fleet.join_all()
-            fleet.synchronise()
+            for _ in range(warm_up_syncs):
+                fleet.synchronise()
             fleet.settle()
         order = list(zip(fleets, seconds, strict=True))
         for _ in range(turns):
