@@ -25,7 +25,7 @@ _LONG_TURN: Final = 4
 _WARM_UP_SYNCS: Final = 6
 """The hub's memory grows for four syncs, and its first automatic snapshot follows the fifth."""
 _WIDE: Final = 2048
-_STALL: Final = (30.0, 16, 0.2, FAST)
+_STALL: Final = (30.0, 32, 0.2, FAST)
 """Millions of parameters, steps, seconds per step and recipe, for `stall.run_fleet`."""
 
 
