@@ -97,6 +97,7 @@ class Learner:
         asked_step: local step at its last pull; it is fresh above that step.
         span: the rounds that one of its steps serves.
         rest: None unless it rests.
+        rested_step: its local step at its last rest; -1 before the first.
         reported_at: when the last report of this stream came, seconds.
         intervals: durations of its last inner steps as seen here, seconds.
         step_s: their median; None before the first.
@@ -137,6 +138,7 @@ class Learner:
     asked_step: int = 0
     span: Span = field(default_factory=Span)
     rest: Rest | None = None
+    rested_step: int = -1
     reported_at: float | None = None
     intervals: deque[float] = field(default_factory=lambda: deque(maxlen=RECENT_STEPS))
     step_s: float | None = None
@@ -206,6 +208,12 @@ class Learner:
             return False
         # It lists a fragment until the answer to its push arrives.
         return self.merged_steps.get(fragment, 0) < self.rest.local_step
+
+    @property
+    def has_paused(self) -> bool:
+        """Whether it has delivered its last sync, and taken no step since."""
+        owed = () if self.rest is None else self.rest.owed
+        return self.live and self.local_step <= self.rested_step and not any(map(self.owes, owed))
 
     def observe_transfer(self, seconds: float) -> None:
         """Updates the usual transfer time with one push."""

@@ -243,6 +243,19 @@ class CoreState:
         return not is_anyone_present and now >= self.script_ended_at + _BETWEEN_STAGES_S
 
     @property
+    def are_all_resting(self) -> bool:
+        """Whether no live learner trains, so that any round may be the last."""
+        return all(learner.rest is not None for learner in self.roster.live())
+
+    @property
+    def is_all_merged(self) -> bool:
+        """Whether the scripts have ended or paused after a last sync, so no round is missed."""
+        learners = [learner for learner in self.roster.recent() if not learner.state.has_left]
+        if not any(learner.state.is_present for learner in learners):
+            return self.script_ended_at is not None and not self.settings.has_end
+        return all(learner.has_paused for learner in learners)
+
+    @property
     def last_step(self) -> int | None:
         """The last global step T, or None if the run has no end or it is not known yet."""
         return self.length.last_step

@@ -342,6 +342,7 @@ class SynchronizerCore:
         # The notice and the reports take different connections, so either may overtake the other.
         if event.owed is not None and event.local_step >= learner.local_step:
             learner.rest = Rest(event.local_step, set(event.owed), self.state.num_fragments)
+            learner.rested_step = event.local_step
             self._pushes.drop_early(event.learner_id)  # They lack its last steps.
 
     def _on_drained(self, event: ev.LearnerDrained) -> None:

@@ -73,6 +73,8 @@ class Waits:
         blocked = self.scheduler.why_not_open(now)
         if blocked is not None and blocked not in {"collecting", "complete"}:
             found.append((state.last_opened + 1, blocked))
+        if state.is_all_merged and all(round_.collecting for round_ in state.rounds):
+            found = []  # The round after the last is open only in case the scripts go on.
         if self.snapshots.pending is not None:
             found.append((self.snapshots.pending.global_step, _SNAPSHOT))
         return found

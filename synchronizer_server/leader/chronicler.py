@@ -75,9 +75,9 @@ class Chronicler:
         # JSON has no infinity.
         settings = asdict(self._deps.settings).items()
         chronicle.settings = {name: "inf" if x == math.inf else x for name, x in settings}
-        if self._state.finished:
-            chronicle.outcome = "complete"
-        return chronicle.encode()
+        # Unlike the status, a file cannot wait to see whether a script has a further stage.
+        is_complete = self._state.finished or self._state.have_passes_ended(math.inf)
+        return (replace(chronicle, outcome="complete") if is_complete else chronicle).encode()
 
     @property
     def num_entries(self) -> int:
@@ -210,6 +210,7 @@ class Chronicler:
             own.local_step = None
         elif state.has_left and own.state != "crashed":
             own.state = "idle"
+            self._announce()  # This may be the end of the run, which no round follows.
         elif state is LearnerState.GONE and own.state == "training":
             own.state = "silent"
             self._announce()

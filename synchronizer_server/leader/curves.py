@@ -161,7 +161,7 @@ class RunCurves:
         if self._committing is not None:
             self.current = self.current.with_loss(self._committing)
         is_due = self._deps.clock() >= self._written_at + _LOSSES_EVERY_S
-        if is_due or state.finished:
+        if is_due or state.finished or state.are_all_resting:
             self.save_soon()
 
     async def record(self, request: pb.RecordEvaluationRequest) -> pb.RecordEvaluationResponse:

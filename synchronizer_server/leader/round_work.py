@@ -221,8 +221,9 @@ class RoundWork:
             **_site_totals(self.sites),
             **({"rolled_back": summary.rolled_back} if summary.rolled_back else {}),
         )
-        if summary.fragment == 0:
-            self.journal_account()
+        is_last = self.deps.core.state.are_all_resting
+        if summary.fragment == 0 or is_last:
+            self.journal_account(is_last=is_last)
         for bad in (x for x in summary.merged_data if isinstance(x, SetAside)):
             source = f" of {describe_source(bad.source)}" if isinstance(bad, NamedSetAside) else ""
             self.deps.warnings.warn(

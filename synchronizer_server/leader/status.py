@@ -44,6 +44,7 @@ def status_message(
     waits = [(name_shards(engine.deps, x), seconds) for x, seconds in engine.core.waits(now)]
     verdict = judge_engine(engine, [wait for wait, _ in waits], now)
     is_merging = verdict.state in {State.HEALTHY, State.DEGRADED}
+    is_all_merged = state.is_all_merged
     return pb.GetStatusResponse(
         run_id=state.settings.run_id,
         claim=engine.claim(),
@@ -57,7 +58,7 @@ def status_message(
         quorum=state.quorum,
         is_fine_tuning=spares_flattening(state),
         waits=_waits(engine, waits, now),
-        rounds=[_round(r) for r in state.rounds],
+        rounds=[_round(r) for r in state.rounds if not (r.collecting and is_all_merged)],
         learners=_learners(engine, now, labels, releases or {}),
         versions=held_to(dict(enumerate(engine.updates.versions()))),
         pace=_pace(state.pace),

@@ -256,6 +256,8 @@ def _cause(state: CoreState, seen: Observed) -> _Cause:
     wait = next((x for x in seen.waits if x.reason not in _BESIDE_MERGING), None)
     if state.seeded and len(state.roster.taking_part()) < state.quorum:
         return _Cause("quorum", f"merging waits for quorum: {_describe_absences(state)}", True)
+    if wait is None and state.is_all_merged:
+        return _Cause("steps", "every script has left its loop, and none has ended or trained on")
     if wait is None:
         return _Cause("pace", "the next round is about to open")
     if wait.reason in {*_WAITS_FOR_STEPS, "pulling"} and (failed := _describe_failed_pushes(state)):

@@ -7,6 +7,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+import torch
 
 from benchmarks.harness.polling import until
 from decoupled_diloco.errors import Reason
@@ -14,9 +15,12 @@ from decoupled_diloco.storage.chronicle import Chronicle
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
 from diloco_fleet.report import curves
+from learner_client import Learner
 from synchronizer_server.leader import chronicler
+from synchronizer_server.leader import curves as leader_curves
 from synchronizer_server.store import DiskStore
 from tests.support.fleet.command_line import diloco, output_of
+from tests.support.learner import learner_kit
 from tests.support.messages import mentions
 from tests.support.synchronizer.fake_learner import make_settings, serving
 
@@ -184,3 +188,35 @@ async def test_a_recorded_chronicle_keeps_its_figures():
     text, report = await report_of("store")
     assert f"a went down 2 times, last at global step 6: {SEGFAULT}." in text
     assert (report["rounds"], report["tokens"], report["goodput"]) == (12, 768, pytest.approx(0.6))
+
+
+async def test_a_run_of_passes_ends_with_nothing_open_and_nothing_awaited(monkeypatch):
+    monkeypatch.setattr(leader_curves, "_LOSSES_EVERY_S", 3600.0)
+    model = learner_kit.make_model()
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+
+    async def outcome(fleet):
+        await until(lambda: fleet.store.read_curves().losses == fleet.engine.curves.current.losses)
+        status = await fleet.status()
+        assert not status.rounds
+        assert [x for x in status.waits if x.subject.startswith("round")] == []
+        _, report = await report_of("store")
+        assert report["rounds"] == status.global_step
+        assert (report["data"]["merged"], report["data"]["open"]) == (50, 0)
+        return report["outcome"]
+
+    def script(address, loop):
+        with Learner(model, optimizer, tokens_per_step=8, address=address, learner_id="a") as own:
+            for _ in own.batches(torch.utils.data.DataLoader(range(50))):
+                own.record_loss(1.0)
+                learner_kit.descend(model, optimizer)
+            return asyncio.run_coroutine_threadsafe(outcome(fleet), loop).result()
+
+    settings = learner_kit.make_settings(num_learners=1, epochs=1, data_mode="leases")
+    async with serving(settings=settings, store=DiskStore(Path("store"), "run")) as fleet:
+        loop = asyncio.get_running_loop()
+        assert await asyncio.to_thread(script, fleet.address, loop) == "unknown"
+        await until(lambda: b'"complete"' in fleet.store.read_curves().chronicle)
+        assert await outcome(fleet) == "complete"
+        await fleet.engine.curves.flush(60)
+    assert "is complete at global step" in diloco("status", "store").output
