@@ -123,7 +123,9 @@ def train(args: argparse.Namespace, device: torch.device) -> None:
         with torch.no_grad():  # Every rank takes part, because the model is sharded.
             losses = [model(batch.to(device).long()) for batch in held_out.split(args.batch)]
         if island.rank == 0:
-            print(f"held-out loss {torch.stack(losses).mean():.3f} after {island.local_step} steps")
+            loss = torch.stack(losses).mean()
+            island.record_held_out_loss(loss)  # For `diloco compare`.
+            print(f"held-out loss {loss:.3f} after {island.local_step} steps")
 
 
 def main() -> None:

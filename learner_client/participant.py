@@ -321,6 +321,16 @@ class Participant(ABC):
         self._loss = loss.detach().clone() if isinstance(loss, torch.Tensor) else copy.copy(loss)
         self._watchdog.on_iteration()
 
+    def record_held_out_loss(self, loss: float | torch.Tensor) -> None:
+        """Adds a held-out loss of the script's own model to its journal, for `diloco compare`.
+
+        This gives a held-out curve to a script that trains alone, or under `diloco run`. The hub
+        does not get it; an `Evaluator` measures the shared model there. Only the value of rank 0
+        counts. Call it inside the ``with`` block.
+        """
+        if self._session is not None:
+            self._session.record_held_out_loss(float(loss))
+
     def record_learning_rate(self, rate: float) -> None:
         """Sets the learning rate that inner steps report from now on, for warnings and plots.
 

@@ -514,6 +514,10 @@ class Session:
         """Asks the loop to end, because of SIGTERM. Any thread may call it."""
         self.exchange.connection.on_event(Event.DRAIN, "drain", "SIGTERM")
 
+    def record_held_out_loss(self, loss: float) -> None:
+        """Writes it to the journal, at the newest global step in the model."""
+        self._journal.write("evaluation", global_step=self.view.global_step, loss=loss)
+
     def record_error(self, error: BaseException | None) -> None:
         """Writes an error of the library to the journal, where the launcher reads it."""
         self._journal.on_error(error)

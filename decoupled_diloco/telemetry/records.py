@@ -158,7 +158,7 @@ class Round:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Evaluation:
-    """One evaluation of the published copy on held-out data.
+    """One evaluation on held-out data, of the published copy or of a learner's own model.
 
     Attributes:
         time: unix time.

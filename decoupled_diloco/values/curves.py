@@ -42,6 +42,26 @@ Curve = tuple[Point, ...]
 """Points by ascending global step."""
 
 
+class RunningMean:
+    """The mean of a learner's losses between two readings, of which each alone is mostly noise."""
+
+    def __init__(self) -> None:
+        self._mean = 0.0
+        self._count: int | None = None
+
+    def add(self, loss: float) -> None:
+        """Adds a loss. A sum of the largest floats would overflow, and so is avoided."""
+        self._count = count = (self._count or 0) + 1
+        self._mean = loss if count == 1 else self._mean * (1 - 1 / count) + loss / count
+
+    def take(self) -> float | None:
+        """Returns the mean and begins the next. It repeats without a new loss; None before any."""
+        if self._count is None:
+            return None
+        self._count = 0
+        return self._mean
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Curves:
     """All curves of a run at one moment.
@@ -49,7 +69,7 @@ class Curves:
     Attributes:
         term: the term in which they were last changed.
         restored_term: the first term after the run's last restore of a snapshot; 0 without one.
-        losses: the median training loss of each round's contributors, where it was finite.
+        losses: the median over each round's contributors of their mean loss, where it was finite.
         gaps: the other rounds. They are kept apart, because one NaN would spoil a mean of many.
         evaluations: the figures of the published model, by name.
         chronicle: the file of the run's `Chronicle`, which travels with them; empty without one.

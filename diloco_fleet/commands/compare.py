@@ -34,7 +34,9 @@ def command(runs: tuple[str, ...], out: Path, **flags: object) -> None:
 
     The training and held-out losses are drawn over tokens and over training time. The runs may
     still be running. A RUN may also be the journal of a script that has trained alone, which
-    `DILOCO_JOURNAL=alone.jsonl python train.py` writes. That has no held-out loss.
+    `DILOCO_JOURNAL=alone.jsonl python train.py` writes.
+
+    A held-out loss comes from a run's evaluator, or else from `learner.record_held_out_loss`.
     """
     compared = [_read(run, flags) for run in runs]
     save_figure(comparison.draw_comparison(compared), out)

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import math
+from bisect import bisect_right
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import accumulate
@@ -12,10 +14,11 @@ from typing import TYPE_CHECKING, Final
 import numpy as np
 
 from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.layout import AUTO
 from decoupled_diloco.telemetry.blocks import StepBlock
 from decoupled_diloco.telemetry.stepping import clip, length
 from decoupled_diloco.values.curves import Curve, Point, averaged, rank_name
-from diloco_fleet.report.evidence import MAX_LINES, Evidence
+from diloco_fleet.report.evidence import MAX_LINES, Evidence, from_hub
 from diloco_fleet.report.figures import training_losses, training_windows
 from diloco_fleet.report.lineage import final_blocks, leaderships
 from diloco_fleet.report.plots import new_figure, plot_text, plotted_values
@@ -37,7 +40,7 @@ class Compared:
     Attributes:
         name: what the user has called it.
         training: its training loss.
-        held_out: its evaluator's first loss; empty without one.
+        held_out: its evaluator's first loss, or else the one that its scripts have recorded.
         seconds: the training time up to some global steps, which ascend.
         settings: those that are known, by name.
     """
@@ -70,10 +73,32 @@ def of_fleet(name: str, run: Evidence) -> Compared:
     return Compared(
         name=name,
         training=run.curves.training,
-        held_out=run.curves.evaluations[losses[0]] if losses else (),
+        held_out=run.curves.evaluations[losses[0]] if losses else _recorded_by_learners(run),
         seconds={run.first_step: 0.0} | seconds if windows else {},
-        settings={key: x for section in run.settings.values() for key, x in section.items()},
+        settings=_settings_in_force(run),
     )
+
+
+def _recorded_by_learners(run: Evidence) -> Curve:
+    """Returns the mean of the learners' held-out losses at each global step."""
+    losses = defaultdict[int, list[float]](list)
+    for entry in run.metrics.evaluations:
+        losses[entry.global_step].append(entry.loss)
+    known = (*run.metrics.timeline, *run.curves.training)
+    tokens = dict(sorted({0: 0, **{x.global_step: x.num_tokens for x in known}}.items()))
+    return tuple(
+        Point(step, round(np.interp(step, list(tokens), list(tokens.values()))), sum(x) / len(x))
+        for step, x in sorted(losses.items())
+    )
+
+
+def _settings_in_force(run: Evidence) -> dict[str, object]:
+    """A run directory has the settings as given. The hub's also have the first join's choices."""
+    settings = {key: x for section in run.settings.values() for key, x in section.items()}
+    settings |= from_hub(run.curves, run.run_id).settings.get("run", {})
+    if settings.get("strategy") == AUTO:  # An earlier release has not stored its choice.
+        del settings["strategy"]
+    return settings
 
 
 def of_lone_script(name: str, journal: Path) -> Compared:
@@ -83,23 +108,34 @@ def of_lone_script(name: str, journal: Path) -> Compared:
         UsageError: RUN_NOT_FOUND if it has no steps.
         DilocoError: STORAGE_FAILED.
     """
+    metrics = read_journal(journal, MAX_LINES)
     blocks: list[StepBlock] = []
-    for block in read_journal(journal, MAX_LINES).step_blocks.get(journal.name, ()):
+    evaluations = list(metrics.evaluations)
+    starts = [mark.time for mark in metrics.marks_of(journal.name, "start")]
+    for block in metrics.step_blocks.get(journal.name, ()):
         # A script that starts anew, or from a checkpoint, appends to the same journal.
         if blocks and blocks[-1].process_run != block.process_run:
             blocks = [x for x in blocks if x.global_step < block.global_step]
+            kept_until = blocks[-1].time if blocks else -math.inf
+            started = max((time for time in starts if time <= block.time), default=block.time)
+            evaluations = [x for x in evaluations if not kept_until < x.time < started]
         blocks.append(block)
     if not blocks:
         why = f"{journal} has no steps; give the DILOCO_JOURNAL of a script that has trained alone"
         raise UsageError(Reason.RUN_NOT_FOUND, why, path=journal)
     steps = list(accumulate(x.count for x in blocks))
-    tokens = accumulate(x.num_tokens for x in blocks)
+    tokens = list(accumulate(x.num_tokens for x in blocks))
+    places = [(0, 0), *zip(steps, tokens, strict=True)]
     return Compared(
         name=name,
         training=tuple(
             Point(step, num_tokens, x.loss_sum / x.num_losses, x.num_losses)
             for step, num_tokens, x in zip(steps, tokens, blocks, strict=True)
             if x.num_losses
+        ),
+        held_out=tuple(
+            Point(*places[bisect_right(blocks, x.time, key=lambda block: block.time)], x.loss)
+            for x in evaluations
         ),
         seconds=dict(zip(steps, accumulate(x.step_s for x in blocks), strict=True)),
         settings={"num_learners": "alone"},

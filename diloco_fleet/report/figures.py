@@ -432,30 +432,35 @@ def _work_fields(
 
 
 def step_losses(metrics: RunMetrics) -> Curve:
-    """Returns the learners' losses in the order of time, each weighted by its number of steps."""
+    """Returns the learners' losses in the order of time, with the tokens trained by then."""
     blocks = sorted((x for x in _steps(metrics) if x.num_losses), key=lambda x: x.time)
-    return tuple(Point(x.global_step, 0, x.loss_sum / x.num_losses, x.num_losses) for x in blocks)
+    tokens = accumulate(x.num_tokens for x in blocks)
+    return tuple(
+        Point(x.global_step, num_tokens, x.loss_sum / x.num_losses, x.num_losses)
+        for x, num_tokens in zip(blocks, tokens, strict=True)
+    )
 
 
 def training_losses(losses: Curve) -> tuple[float | None, float | None, float | None]:
-    """Returns the mean of the first and of the last twentieth of the losses, and the lowest."""
+    """Returns the mean loss in the first and in the last twentieth of the tokens, and the lowest.
+
+    The rounds of a last sync repeat one loss, and would dominate a mean over rounds.
+    """
     if not losses:
         return None, None, None
-    count = max(sum(x.num_rounds for x in losses) // 20, 1)
-    lowest = min(x.value for x in losses)
-    return _mean_loss(losses, count), _mean_loss(reversed(losses), count), lowest
+    values = [x.value for x in losses]
+    tokens = [max(after.num_tokens - before.num_tokens, 0) for before, after in pairwise(losses)]
+    # The first point's count may include tokens from before the curve, as in a branch.
+    tokens.insert(0, min([losses[0].num_tokens, *filter(None, tokens)][:2]))
+    weights = tokens if any(tokens) else [x.num_rounds for x in losses]
+    return _mean_of_start(values, weights), _mean_of_start(values[::-1], weights[::-1]), min(values)
 
 
-def _mean_loss(points: Iterable[Point], count: int) -> float:
-    """The mean over the first points that have at least ``count`` losses together."""
-    total = 0.0
-    num_losses = 0
-    for point in points:
-        total += point.value * point.num_rounds
-        num_losses += point.num_rounds
-        if num_losses >= count:
-            break
-    return total / num_losses
+def _mean_of_start(values: Sequence[float], weights: Sequence[int]) -> float:
+    """The weighted mean of the first values that have a twentieth of the weight."""
+    totals = list(accumulate(weights))
+    count = bisect_left(totals, max(totals[-1] // 20, 1)) + 1
+    return math.sumprod(values[:count], weights[:count]) / totals[count - 1]
 
 
 def _steps(metrics: RunMetrics) -> Iterable[StepBlock]:

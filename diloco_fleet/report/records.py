@@ -58,7 +58,7 @@ class RunMetrics:
     Attributes:
         steps: inner steps of every learner after its summary, in the order of its file.
         rounds: committed rounds after the summaries, by term and then in the order of the file.
-        evaluations: in the order of the file, with those that the summary kept.
+        evaluations: of all processes by time, with those that the summaries kept.
         marks: of every process (and of the supervisor, ``fleet``), in the order of its file, with
             those that its summary kept.
         problems: messages about unreadable lines and omitted warnings.
@@ -243,7 +243,7 @@ def _combine(journals: Mapping[str, tuple[Summary, Records]]) -> RunMetrics:
     return RunMetrics(
         steps={name: tuple(x.steps) for name, (_, x) in journals.items() if x.steps},
         rounds=tuple(sorted(rounds, key=lambda entry: entry.term)),
-        evaluations=tuple(evaluations),
+        evaluations=tuple(sorted(evaluations, key=lambda entry: entry.time)),
         marks={
             name: (*summary.marks, *summary.open_waits, *records.marks)
             for name, (summary, records) in journals.items()

@@ -44,7 +44,7 @@ _DEFINITIONS: Final = f"""\
 - **loss**: mean over held-out data in nats per token, of the shared model, before the first round
   and after the last one. An image counts as one token.
 - **training loss** (of a user's command): mean of the losses that the script reported in the first
-  and in the last twentieth of its inner steps.
+  and in the last twentieth of its tokens.
 - **newest training loss**: the end of the hub's curve, which the status and its page show too.
 - **training time**: from the beginning of the fleet's first inner step to the last
   committed round; for a run that was resumed, the sum over its sessions.

@@ -6,6 +6,7 @@ from functools import partial
 from typing import Final
 
 from decoupled_diloco.spool import Spool
+from decoupled_diloco.values.curves import RunningMean
 from learner_client.state.exchange import Exchange
 
 _LOG = logging.getLogger(__name__)
@@ -23,6 +24,7 @@ class ProgressLines:
         self._due_at = math.inf
         self._since = 0.0
         self._num_tokens = 0
+        self._loss = RunningMean()
         self._spool = Spool("the progress lines")  # A terminal that hangs must not stop a step.
 
     def start(self, now: float) -> None:
@@ -31,20 +33,22 @@ class ProgressLines:
         self._due_at = now + _FIRST_AFTER_S
 
     def on_step(self, exchange: Exchange, now: float) -> None:
-        """Logs a line if one is due. Its throughput includes every pause since the last one."""
+        """Logs a line if one is due. Its loss and throughput cover the time since the last one."""
+        if exchange.counts.loss is not None:
+            self._loss.add(exchange.counts.loss)
         if now < self._due_at:
             return
         num_tokens = exchange.counts.num_tokens
-        line = _describe(exchange, (num_tokens - self._num_tokens) / (now - self._since))
+        tokens_per_second = (num_tokens - self._num_tokens) / (now - self._since)
+        line = _describe(exchange, self._loss.take(), tokens_per_second)
         self._since = now
         self._num_tokens = num_tokens
         self._due_at = now + _EVERY_S
         self._spool.submit(partial(log_line, line))
 
 
-def _describe(exchange: Exchange, tokens_per_second: float) -> str:
+def _describe(exchange: Exchange, loss: float | None, tokens_per_second: float) -> str:
     progress = exchange.run_progress
-    loss = exchange.counts.loss
     share = f" ({progress.share:.0%})" if progress.share else ""
     parts = [f"diloco: global step {progress.global_step}{share}"]
     if loss is not None:

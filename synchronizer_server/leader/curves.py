@@ -17,7 +17,7 @@ import asyncio
 import logging
 import math
 import statistics
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Final
@@ -28,7 +28,7 @@ from decoupled_diloco.rpc.reachability import is_set_within
 from decoupled_diloco.rpc.wire import malformed
 from decoupled_diloco.storage.snapshots import SnapshotName
 from decoupled_diloco.v1 import admin_pb2 as pb
-from decoupled_diloco.values.curves import MAX_NAMES, Curves, Point, sampled
+from decoupled_diloco.values.curves import MAX_NAMES, Curves, Point, RunningMean, sampled
 from synchronizer_server.core.data.records import WentBack
 from synchronizer_server.core.effects import RoundSummary
 from synchronizer_server.core.roster import Learner
@@ -85,6 +85,7 @@ class RunCurves:
         self._committing: Point | None = None
         # For each learner with an open warning: how many finite losses it has reported in a row.
         self._finite_steps: dict[str, int] = {}
+        self._mean_losses: dict[str, RunningMean] = defaultdict(RunningMean)
 
     def load(self, went_back: WentBack | None) -> None:
         """Reads the stored curves, and drops the points of discarded rounds; blocks."""
@@ -109,13 +110,15 @@ class RunCurves:
             self._written = self.current
 
     def on_loss(self, learner_id: str, loss: float) -> None:
-        """Warns of a loss that is not finite, until the learner has had a sync of finite ones."""
+        """Takes a step's loss. One that is not finite is a warning, until a sync of finite ones."""
         warnings = self._deps.warnings
         if not math.isfinite(loss):
             self._finite_steps[learner_id] = 0
             message = f"it reported a loss of {loss}. Check its data, learning rate and precision"
             warnings.warn(Reason.LOSS_NOT_FINITE, learner_id, message)
-        elif learner_id in self._finite_steps:
+            return
+        self._mean_losses[learner_id].add(loss)
+        if learner_id in self._finite_steps:
             self._finite_steps[learner_id] += 1
             if self._finite_steps[learner_id] >= self._deps.core.state.settings.sync_interval:
                 del self._finite_steps[learner_id]
@@ -140,13 +143,17 @@ class RunCurves:
         state.extensions = replace(state.extensions, losses=tuple(rows))
 
     def _loss_of(self, summary: RoundSummary) -> float | None:
-        """Returns the median of the contributors' latest losses; a NaN counts as the highest.
+        """Returns the median over the contributors of their mean loss since their last round.
 
-        The mean would be dominated by one learner with an extreme loss.
+        The mean would be dominated by one learner with an extreme loss. A learner whose newest loss
+        is not finite counts as the highest.
         """
-        learners = (self._deps.core.state.roster.find(x.learner_id) for x in summary.contributions)
-        latest = (self.latest_loss(x) for x in learners if x is not None)
-        losses = [math.inf if math.isnan(x) else x for x in latest if x is not None]
+        names = (x.learner_id for x in summary.contributions)
+        means = (
+            math.inf if self._finite_steps.get(name) == 0 else self._mean_losses[name].take()
+            for name in names
+        )
+        losses = [mean for mean in means if mean is not None]
         return statistics.median(losses) if losses else None
 
     @property

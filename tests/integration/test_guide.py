@@ -52,7 +52,7 @@ def clone(tmp_path: Path) -> Path:
 
 def test_one_job_and_two_islands_both_learn(clone):
     printed = run_shell(block_with("--alone"), clone)
-    alone, split = losses_in(printed)
+    alone, split = map(float, re.findall(r"held-out loss at the end +(\S+) +(\S+)", printed)[0])
     assert max(alone, split) < LEARNED
     assert re.findall(r"(?m)^\| (participation|measured H) \| \d", printed) == [
         "participation",

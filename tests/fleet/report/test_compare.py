@@ -2,11 +2,14 @@
 
 import math
 import shutil
+from dataclasses import asdict
 from pathlib import Path
 
 import pytest
 import torch
 
+from decoupled_diloco.settings import RunSettings
+from decoupled_diloco.storage.chronicle import Chronicle
 from decoupled_diloco.storage.curve_files import encode_curves
 from decoupled_diloco.values.curves import Curves, Point
 from diloco_fleet.commands import compare
@@ -66,14 +69,48 @@ def test_two_runs_are_drawn_over_tokens_and_training_time_with_what_differs(figu
     assert held_out[1].get_xydata().tolist() == [[0, 9.0], [400, 2.5]]
 
 
+def test_settings_are_compared_as_the_hub_has_settled_them():
+    for name, strategy in (("a", "balanced"), ("b", "balanced"), ("c", "layer"), ("old", "")):
+        write_run(name, 12, [4.0])
+        if strategy:
+            chronicle = Chronicle(settings=asdict(RunSettings(strategy=strategy, sync_interval=12)))
+            Path("runs", name, "store/group-000/chronicle.json").write_bytes(chronicle.encode())
+    assert rows_of("a", "runs/b/store")[-2] == "no known setting differs"
+    assert "strategy" not in output_of("compare", "old", "runs/b/store")
+    assert rows_of("a", "c")[-2] == "strategy balanced layer"
+
+
+def test_the_rounds_of_a_last_sync_do_not_outweigh_the_loss_before_them():
+    write_run("a", 12, [4.0])
+    trained = [Point(n, 100 * n, 2.0 + n % 2) for n in range(1, 41)]
+    repeated = [Point(n, 4000, 2.0) for n in range(41, 53)]
+    curves = Curves(term=1, losses=(*trained, *repeated))
+    Path("runs/a/store/group-000/curves.json").write_bytes(encode_curves(curves))
+    assert "training loss at the end 2.5" in rows_of("a")
+
+
+def test_without_an_evaluator_the_learners_held_out_losses_are_averaged(figures):
+    write_run("a", 12, [4.0])
+    files = RunFiles(Path("runs/a"))
+    curves = Curves(term=1, losses=(Point(1, 100, 4.0), Point(3, 300, 3.0)))
+    (files.store / "group-000/curves.json").write_bytes(encode_curves(curves))
+    for name, losses in (("learner-1", {2: 5.0, 3: 3.0}), ("learner-2", {3: 4.0})):
+        lines = (mark("evaluation", 1.0, global_step=n, loss=x) for n, x in losses.items())
+        files.metrics_of(name).write_text(text(*lines))
+    assert "held-out loss at the end 3.5" in rows_of("a")
+    assert figures[0].axes[2].lines[0].get_xydata().tolist() == [[200, 5.0], [300, 3.5]]
+
+
 def train_alone(losses):
     model = torch.nn.Sequential(*(torch.nn.Linear(4, 4) for _ in range(3)))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     with Learner(model, optimizer, tokens_per_step=50) as learner:
+        learner.record_held_out_loss(losses[0] + 1)
         for loss in losses:
             model(torch.ones(4)).sum().backward()
             learner.record_loss(loss)
             optimizer.step()
+        learner.record_held_out_loss(torch.tensor(losses[-1] + 0.5))
 
 
 def test_a_lone_scripts_last_run_stands_beside_a_hubs_store(figures, monkeypatch):
@@ -82,7 +119,8 @@ def test_a_lone_scripts_last_run_stands_beside_a_hubs_store(figures, monkeypatch
     train_alone([3.0, 2.0, 1.0])
     shutil.copytree(Path(__file__).parents[2] / "compatibility/chronicle-1", "store/group-000")
     assert {"tokens 150 768", "num_learners alone 1"} <= set(rows_of("alone.jsonl", "store"))
-    by_tokens, by_time = (axes.lines for axes in figures[0].axes)
+    by_tokens, by_time, held_out, _ = (axes.lines for axes in figures[0].axes)
+    assert held_out[0].get_xydata().tolist() == [[0, 4.0], [150, 1.5]]
     assert by_tokens[0].get_xydata().tolist() == [[50, 3.0], [100, 2.0], [150, 1.0]]
     assert list(by_time[1].get_xdata()[3:5]) == [4.0, 9.0], "a crash has cost four seconds"
 

@@ -11,7 +11,10 @@ from tests.support.learner.served_synchronizer import served
 
 
 def train():
-    """Takes 45 s of steps with 1,000 tokens. Four take 0.5 s each, and the fifth takes 3 s."""
+    """Takes 45 s of steps with 1,000 tokens. Four take 0.5 s each, and the fifth takes 3 s.
+
+    The losses are noisy, and the mean of those five is 2.34567.
+    """
     lines, now = ProgressLines(), 0.0
     exchange = SimpleNamespace(
         counts=SimpleNamespace(num_tokens=0, loss=2.34567),
@@ -22,6 +25,7 @@ def train():
     for step_s in [0.5, 0.5, 0.5, 0.5, 3.0] * 9:
         now += step_s
         exchange.counts.num_tokens += 1000
+        exchange.counts.loss = 2.34567 + (4 if step_s > 1 else -1)
         exchange.connection.online = now < 20
         lines.on_step(exchange, now)
     lines._spool.close(timeout_s=60)

@@ -131,3 +131,13 @@ async def test_every_point_of_the_sketch_is_a_point_of_the_whole_curve():
         sketch = [(x.global_step, x.value) for x in (await fleet.status()).curves.losses]
     assert set(sketch) < {(x.global_step, x.value) for x in whole.losses}
     assert sketch[-1] == (700, 14.0)
+
+
+async def test_a_rounds_loss_is_the_mean_of_the_steps_since_the_last_round():
+    async with serving(settings=ALONE) as fleet:
+        (a,) = await fleet.seeded("a")
+        for earlier in ([1.0, 2.0], [5.0]):
+            for loss in earlier:
+                fleet.engine.curves.on_loss("a", loss)
+            await train_with(fleet, a, [6.0])
+        assert [x.value for x in (await fleet.status()).curves.losses] == pytest.approx([3.0, 5.5])
