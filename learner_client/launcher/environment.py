@@ -41,10 +41,10 @@ def command_variables(
     variables = setting_variables({"journal": journal.absolute()})
     kill_after_s = math.ceil(stop_timeout_s) + EXIT_S
     variables[_TORCHRUN_TIMEOUT] = environ.get(_TORCHRUN_TIMEOUT) or str(kill_after_s)
+    folders = (str(Path(__file__).with_name("startup")), environ.get("PYTHONPATH"))
+    variables["PYTHONPATH"] = os.pathsep.join(filter(None, folders))
     if integration:
-        folders = (str(Path(__file__).with_name("startup")), environ.get("PYTHONPATH"))
         variables |= setting_variables({"integration": integration})
-        variables["PYTHONPATH"] = os.pathsep.join(filter(None, folders))
     return variables
 
 

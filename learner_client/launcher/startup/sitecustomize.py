@@ -1,4 +1,7 @@
-"""Attaches the fleet to a trainer's library, and keeps a local island's stores on loopback.
+"""Prepares a process of a user's command.
+
+It attaches the fleet to a trainer's library, keeps a local island's stores on loopback, and prints
+the library's own faults without a traceback.
 
 Python runs this file at the start of every process of a learner, so it reaches the ranks behind
 torchrun or a shell. Some of those processes never train, so it imports only the standard library.
@@ -13,7 +16,7 @@ import socket
 import sys
 from collections.abc import Callable, Sequence
 from functools import partial
-from types import ModuleType
+from types import ModuleType, TracebackType
 
 LOOPBACK_VARIABLE = "_DILOCO_LOOPBACK"
 """Is set if all ranks are on this machine."""
@@ -97,6 +100,27 @@ def keep_stores_on_loopback(distributed: ModuleType) -> None:
     distributed.TCPStore.__init__ = create_on_loopback
 
 
+def shorten_tracebacks() -> None:
+    """Prints only the last line for a permanent fault of the run, such as a revoked code.
+
+    Its message has the cause and the remedy. A `UsageError` keeps its traceback, which shows the
+    line of the script.
+    """
+    print_whole = sys.excepthook
+
+    def print_error(
+        kind: type[BaseException], error: BaseException, trace: TracebackType | None
+    ) -> None:
+        errors = sys.modules.get("decoupled_diloco.errors")
+        is_permanent = getattr(error, "is_permanent", False)
+        if errors and is_permanent and not isinstance(error, errors.UsageError):
+            sys.stderr.write(f"{kind.__name__}: {error}\n")
+        else:
+            print_whole(kind, error, trace)
+
+    sys.excepthook = print_error
+
+
 def _install_hooks() -> None:
     functions = _HOOKS.get(os.environ.get("DILOCO_INTEGRATION", ""), {})
     hooks: dict[str, Callable[[ModuleType], None]] = {
@@ -119,4 +143,5 @@ def _run_hidden_sitecustomize() -> None:
 
 if __name__ == "sitecustomize":
     _install_hooks()
+    shorten_tracebacks()
     _run_hidden_sitecustomize()

@@ -98,6 +98,27 @@ def test_a_command_that_cannot_work_exits_with_64(start, capfd, command, message
 
 
 @pytest.mark.integration
+@pytest.mark.parametrize(
+    ("kind", "reason", "code", "has_traceback"),
+    [
+        ("DilocoError", "PERMISSION_DENIED", 65, False),
+        ("UsageError", "CONFIG_INVALID", 64, True),
+        ("DilocoError", "INTERNAL", 70, True),
+    ],
+)
+def test_a_refusal_has_no_traceback_unlike_a_mistake_or_a_bug(
+    start, capfd, tmp_path, *, kind, reason, code, has_traceback
+):
+    script = f"from decoupled_diloco.errors import *; raise {kind}(Reason.{reason}, 'why')"
+    (tmp_path / "train.py").write_text(script)
+    learner = start("learner_client", "train", command=python("train.py"), learner_id="a")
+    assert learner.wait(60) == code
+    printed = capfd.readouterr().err
+    assert f"{reason}: why" in printed
+    assert ("Traceback" in printed) == has_traceback
+
+
+@pytest.mark.integration
 def test_a_command_that_never_uses_its_integration_does_not_succeed(start, capfd):
     learner = start("learner_client", "train", command="true", learner_id="a", integration="trl")
     assert learner.wait(60) == 64

@@ -56,6 +56,7 @@ def prepare(command: Sequence[str]) -> None:
     sys.modules["torch"].default_generator.seed()
     if str(STARTUP) in python_path(os.environ):
         startup = runpy.run_path(str(STARTUP / "sitecustomize.py"))
+        startup["shorten_tracebacks"]()
         if startup["LOOPBACK_VARIABLE"] in os.environ:
             startup["keep_stores_on_loopback"](sys.modules["torch.distributed"])
     is_wrapper = program.name in WRAPPERS
