@@ -21,6 +21,9 @@ MANIFEST: Final = "manifest.json"
 USED_SUFFIX: Final = ".used"
 """Ends the name of an object that marks a learner checkpoint as resumed from."""
 
+DONATING: Final = "it is sending its state to a peer"
+"""Why a manifest omits a learner whose memory holds a copy for a starting one. That is no fault."""
+
 _TERMS_PER_LINE: Final = 10_000
 _NUM_LINES: Final = 100
 """A forced promotion skips about `_NUM_LINES` whole lines of terms, and so stays in its line."""

@@ -8,9 +8,11 @@ step repeats it. At a stop, `save` and `close` write the last checkpoint.
 
 import logging
 import math
+import os
 import time
 from collections.abc import Callable
 from concurrent.futures import Future, wait
+from pathlib import Path
 from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason
@@ -24,6 +26,7 @@ from learner_client.model.safetensors_io import notes_of
 
 _LOG: Final = logging.getLogger("learner_client")
 
+_PENDING_SUFFIX: Final = ".pending"
 _LONG_COPY_S: Final = 1.0
 _MAX_SHARE: Final = 0.02
 """Long copies are spaced so that they stall at most this share of the training time."""
@@ -67,7 +70,19 @@ class PeriodicWriter:
         self._writing: Future[None] | None = None
         self._failure: object = None
         self._has_given_way = False
+        self._marker: Location | None = None
         self.checkpoint_id = ""
+
+    def mark_first_as_pending(self) -> None:
+        """Leaves a file until the first checkpoint, for `ended_before_first`. It does not wait."""
+
+        def mark(marker: Location) -> None:
+            locations.make_parent(marker)
+            locations.write(marker, b"")
+
+        if isinstance(self._path, Path):
+            self._marker = locations.with_ending(self._path, _PENDING_SUFFIX)
+            self._pool.submit(mark, self._marker)  # If this fails, the checkpoint will say why.
 
     def save_if_due(self) -> None:
         """Saves if a checkpoint is due. A slow write delays the next one, but never training."""
@@ -110,6 +125,8 @@ class PeriodicWriter:
             write_checkpoint(self._path, state)
             self.checkpoint_id = checkpoint_id_of(state)
             remove_leftovers(self._path, keep=self.checkpoint_id)
+            if self._marker is not None:
+                locations.remove([self._marker])
         except Exception as error:
             if not self._has_given_way:
                 self._on_failure(error)
@@ -134,6 +151,14 @@ class PeriodicWriter:
         if cause != self._failure:
             self._warn(f"no checkpoint was written: {error}")
         self._failure = cause
+
+
+def ended_before_first(path: Location) -> bool:
+    """Whether a missing checkpoint was never written, and so has not vanished with its folder.
+
+    Object storage outlives every restart, and needs no marker.
+    """
+    return not isinstance(path, Path) or os.path.isfile(f"{path}{_PENDING_SUFFIX}")
 
 
 def write_checkpoint(path: Location, state: TrainingState) -> None:

@@ -16,7 +16,13 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, reach
 from decoupled_diloco.files import fsync_path, storage_errors
 from decoupled_diloco.storage import objects
-from decoupled_diloco.storage.snapshots import USED_SUFFIX, SnapshotName, names_among, part_name
+from decoupled_diloco.storage.snapshots import (
+    DONATING,
+    USED_SUFFIX,
+    SnapshotName,
+    names_among,
+    part_name,
+)
 from decoupled_diloco.v1 import types_pb2
 from decoupled_diloco.values.urls import Url, path_or_url
 from decoupled_diloco.values.versions import Version
@@ -29,6 +35,10 @@ from learner_client.core.progress import ProgressMeter
 from learner_client.core.snapshots import SnapshotMarks
 
 _LOG: Final = logging.getLogger("learner_client")
+
+
+class DonatingError(Exception):
+    """The state cannot be copied for a snapshot, because host memory holds a copy for a peer."""
 
 
 class SnapshotDirectory:
@@ -197,16 +207,23 @@ class SnapshotExchange:
         try:
             with self._meter.tracking():
                 captured = name, copy()
+        except DonatingError:
+            self._miss(name, DONATING)
+            return False
         except Exception as error:  # A failed snapshot must not stop training.
             _LOG.exception("%s: could not capture snapshot %s", self._learner_id, name)
-            with self._lock:
-                self._marks.captured()
-                self._missing.append((name, f"its state could not be copied: {error}"))
+            self._miss(name, f"its state could not be copied: {error}")
             return False
         with self._lock:
             self._marks.captured()
             self._captured = captured
         return True
+
+    def _miss(self, name: SnapshotName, reason: str) -> None:
+        """Gives up a snapshot that is due, and has the leader told why."""
+        with self._lock:
+            self._marks.captured()
+            self._missing.append((name, reason))
 
     def take_missing(self) -> list[tuple[SnapshotName, str]]:
         """Removes and returns the snapshots that this learner will miss, each with the reason."""

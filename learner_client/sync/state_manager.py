@@ -30,7 +30,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Final
 
-from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.layout import Fragment
 from decoupled_diloco.storage import objects
 from decoupled_diloco.storage.snapshots import SnapshotName
@@ -42,11 +42,11 @@ from decoupled_diloco.values.versions import Version
 from learner_client.checkpoint.finder import Finder, Found, RunFacts
 from learner_client.checkpoint.locations import Location
 from learner_client.checkpoint.memory import memory_shortage
-from learner_client.checkpoint.periodic import PeriodicWriter
+from learner_client.checkpoint.periodic import PeriodicWriter, ended_before_first
 from learner_client.checkpoint.rank_files import checkpoint_id_of
 from learner_client.checkpoint.registry import Extent, Registry, num_steps_in
 from learner_client.checkpoint.saved_state import ResumePoint
-from learner_client.checkpoint.snapshots import SnapshotDirectory, SnapshotExchange
+from learner_client.checkpoint.snapshots import DonatingError, SnapshotDirectory, SnapshotExchange
 from learner_client.checkpoint.training_state import TrainingState
 from learner_client.config.settings import RECOVER_MODES
 from learner_client.core.origin import Origin
@@ -372,6 +372,8 @@ class StateManager:
                 stop_timeout_s=stop_timeout_s or math.inf,
             )
             self._writer.checkpoint_id = self._checkpoint_id
+            if self._loaded_path != path and not is_finished:
+                self._writer.mark_first_as_pending()
 
     def before_step(self) -> None:
         """Loads the snapshot's state if the run has been restored from one.
@@ -413,7 +415,7 @@ class StateManager:
         assert directory is not None, "the learner takes part in snapshots"
         assert cut is not None, "called by the boundary"
         if self._donor is not None and self._donor.holds_copy:
-            raise DilocoError(Reason.CHECKPOINT_FAILED, "it is sending its state to a peer")
+            raise DonatingError
         self._free_checkpoint_copy()
         if self._training_state is not None:
             return self._training_state()
@@ -612,19 +614,29 @@ class StateManager:
             why = f"no peer gave its state, and {failures[0].message}"
         elif branch_step == core.global_step:
             why = "the branch's snapshot has no checkpoint, so objects in stateful start anew too"
-        elif folder is None:
-            why = (
-                "no peer gave its state; set DILOCO_CHECKPOINTS to a folder that outlives restarts"
-            )
         else:
-            why = (
-                f"no peer gave its state, and {folder} has no checkpoint of this learner; check "
-                "that the folder outlives restarts, or lower checkpoint_every_s"
-            )
+            why = f"no peer gave its state{self._explain_missing_checkpoint()}"
         self._exchange.connection.warn(
             Reason.FRESH_STATE,
             f"starting at global step {core.global_step} with fresh optimizer state; {why}",
         )
+
+    def _explain_missing_checkpoint(self) -> str:
+        """Returns the rest of a sentence, with the remedy if there is one."""
+        assert self._exchange.grant is not None, "joined"
+        path = self._finder.own_path(self._exchange.grant.origin.run_uid) if self._finder else None
+        if path is None:
+            return "; set DILOCO_CHECKPOINTS to a folder that outlives restarts"
+        if not self._exchange.core.local_step:
+            return ", and it is new to the run"
+        if ended_before_first(path):
+            every_s = self._options.client.checkpoint_every_s
+            return (
+                ", and it ended before its first checkpoint, which is due after "
+                f"{every_s:g} s; if that recurs, lower checkpoint_every_s"
+            )
+        folder = self._options.client.checkpoints
+        return f", and {folder} has no checkpoint of this learner; check that it outlives restarts"
 
     def _report_problems(self, reason: Reason) -> None:
         """Warns once of each problem in saving or restoring the script's further objects."""

@@ -5,7 +5,7 @@ fragments that this record names, and each learner's checkpoint from before any 
 Contributions to later rounds are excluded, so no in-flight messages need to be stored.
 
 1. A snapshot that is due or requested begins as the next round is published. `BeginSnapshot` pins
-   that round, and every live learner that writes checkpoints is *awaited*. Rounds go on.
+   that round, and every live learner that trains and writes checkpoints is *awaited*. Rounds go on.
 2. Each awaited learner becomes *recorded* when it reports its checkpoint, or is *left out* when it
    is lost or stops making progress.
 3. Once none is awaited, `KeepSnapshot` has the shell write the manifest.
@@ -30,6 +30,8 @@ _LONGEST_FACTOR = 4.0
 
 NO_DIRECTORY = "it shares no folder of snapshots"
 """Why a learner that cannot write its checkpoint for a snapshot is left out of it."""
+STARTING = "it is still starting"
+"""A learner saves only at the end of a step, and its first step may be minutes away."""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -133,13 +135,18 @@ class Snapshots:
         self.wanted = False
         self._has_tried = True
         self.cut = step
-        awaited = {x.learner_id: x.incarnation for x in live if x.records_parts}
+        left_out = {
+            x.learner_id: STARTING if x.records_parts else NO_DIRECTORY
+            for x in live
+            if x.has_never_stepped or not x.records_parts
+        }
+        awaited = {x.learner_id: x.incarnation for x in live if x.learner_id not in left_out}
         self.pending = PendingSnapshot(
             global_step=step,
             begun_at=now,
             deadline=now + self._bound_s(),
             awaited=awaited,
-            left_out={x.learner_id: NO_DIRECTORY for x in live if not x.records_parts},
+            left_out=left_out,
         )
         state.effects.append(BeginSnapshot(global_step=step, awaited=tuple(awaited)))
 

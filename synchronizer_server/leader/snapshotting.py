@@ -26,7 +26,7 @@ from typing import Final
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.settings import AUTOMATIC
 from decoupled_diloco.storage.records import DAMAGE
-from decoupled_diloco.storage.snapshots import SnapshotName, line_of
+from decoupled_diloco.storage.snapshots import DONATING, SnapshotName, line_of
 from decoupled_diloco.v1 import admin_pb2, types_pb2
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.values.curves import Curves
@@ -268,7 +268,9 @@ class SnapshotCoordinator:
         committer = self.deps.committer
         self._versions = tuple(str(version) for version in committer.updates.versions())
         live = self.deps.core.state.roster.live()
-        self._awaited = {x.learner_id: x.incarnation for x in live if x.records_parts}
+        self._awaited = {
+            x.learner_id: x.incarnation for x in live if x.learner_id in effect.awaited
+        }
         cut = committer.cut
         assert cut is not None, "a round has been published"
         assert cut.record.global_step == effect.global_step, "the next is not persisted yet"
@@ -387,11 +389,12 @@ class SnapshotCoordinator:
         self.deps.warnings.warn(Reason.SNAPSHOT_FAILED, _SUBJECT, message)
 
     def _warn_of_missing(self, name: SnapshotName, effect: fx.EndSnapshot) -> None:
-        """Warns of learners that kept training but did not deliver their checkpoints."""
+        """Warns of learners that kept training but failed to deliver their checkpoints."""
         missing = [
             f"{x.learner_id} ({effect.left_out[x.learner_id]})"
             for x in self.deps.core.state.roster.live()
-            if x.learner_id in effect.left_out and self._awaited.get(x.learner_id) == x.incarnation
+            if self._awaited.get(x.learner_id) == x.incarnation
+            and effect.left_out.get(x.learner_id) not in (None, DONATING)
         ]
         if not missing:
             self.deps.warnings.resolve(Reason.CHECKPOINT_FAILED, _SUBJECT)

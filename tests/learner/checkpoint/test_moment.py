@@ -9,11 +9,14 @@ import torch
 from torch.optim import AdamW
 from torch.optim import lr_scheduler as schedulers
 
+from decoupled_diloco.storage.snapshots import DONATING
 from learner_client import load_training_state
 from learner_client.checkpoint import training_state
 from learner_client.checkpoint.finder import Finder
 from learner_client.checkpoint.transfer import OutgoingTensors
 from learner_client.services.schedule import GlobalSchedule
+from synchronizer_server.core.snapshots import STARTING
+from synchronizer_server.leader.status import status_message
 from synchronizer_server.node.restore import restore_store
 from tests.support.learner.launched_script import SETTINGS, Script
 from tests.support.learner.learner_kit import NAME, alone, descend, make_model
@@ -222,7 +225,7 @@ async def test_a_donor_makes_no_other_copy_until_it_has_sent_its_state(tmp_path,
         Script(fleet, tmp_path, snapshots=snapshots, checkpoint_every_s=0) as script,
     ):
         await script.rounds(4)
-        peer = Script(fleet, tmp_path, "b", recover="peer", checkpoints="")
+        peer = Script(fleet, tmp_path, "b", recover="peer", checkpoints="", snapshots=snapshots)
         joining = asyncio.ensure_future(peer.__aenter__())
         await script.train_until(sending.is_set)
         copies = []
@@ -231,6 +234,9 @@ async def test_a_donor_makes_no_other_copy_until_it_has_sent_its_state(tmp_path,
         )
         name = await take_snapshot(fleet, script)
         assert not copies
+        status = status_message(fleet.engine, {})
+        assert dict(status.snapshot.left_out) == {"a": DONATING, "b": STARTING}
+        assert "CHECKPOINT_FAILED" not in {x.reason for x in status.warnings}
         assert not (snapshots / str(name) / "a.safetensors").exists()
         monkeypatch.undo()
         go_on.set()

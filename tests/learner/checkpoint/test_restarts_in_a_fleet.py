@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import shutil
 from itertools import islice
 
 import pytest
@@ -102,6 +103,30 @@ async def test_without_a_checkpoint_the_data_follows_the_leaders_record(tmp_path
     assert "pass start=0" in caplog.text
     assert "a: FRESH_STATE" in caplog.text
     assert mentions(caplog.text, "no checkpoint")
+
+
+@pytest.mark.parametrize(
+    ("name", "loses_folder", "cause"),
+    [
+        ("a", False, "ended before its first checkpoint, which is due after 60 s"),
+        ("a", True, "checkpoints has no checkpoint of this learner; check that it outlives"),
+        ("b", False, "it is new to the run"),
+    ],
+)
+async def test_a_fresh_optimizer_is_explained_by_its_cause(
+    tmp_path, caplog, name, loses_folder, cause
+):
+    folder = tmp_path / "checkpoints"
+    async with serving(settings=SETTINGS) as fleet:
+        async with Script(fleet, tmp_path) as first:
+            await first.rounds(6)
+            first.learner._session.states.skip_last_checkpoint()  # As if it were killed.
+        if loses_folder:
+            shutil.rmtree(folder)
+        async with Script(fleet, tmp_path, name) as again:
+            await again.rounds(1)
+    assert {cause in x for x in caplog.messages if "FRESH_STATE" in x} == {True}
+    assert [x.name for x in folder.glob(f"{name}.*")] == [f"{name}.safetensors"]
 
 
 async def test_a_script_that_restores_by_itself_is_left_alone(tmp_path, caplog):

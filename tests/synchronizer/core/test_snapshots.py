@@ -10,7 +10,7 @@ from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core import effects as ef
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.snapshot_series import SnapshotSchedule
-from synchronizer_server.core.snapshots import NO_DIRECTORY
+from synchronizer_server.core.snapshots import NO_DIRECTORY, STARTING
 from tests.support.core.leased_script import lease
 from tests.support.core.script import ACTIONS, Script, only, settings
 from tests.support.properties import examples
@@ -348,6 +348,15 @@ def test_learner_without_a_checkpoint_directory_is_left_out_at_once():
     (keep,) = only(recorded(s, "a", begun.global_step) + recorded(s, "b", begun.global_step),
                    ef.KeepSnapshot)  # fmt: skip
     assert keep.left_out == {"c": NO_DIRECTORY}
+
+
+def test_learner_that_is_still_starting_is_not_awaited():
+    s = fleet()
+    s.join("c")
+    s.open("c")
+    cut = begin(s, "a", "b")
+    (keep,) = only(recorded(s, "a", cut) + recorded(s, "b", cut), ef.KeepSnapshot)
+    assert keep.left_out == {"c": STARTING}
 
 
 def test_snapshot_without_eligible_learners_is_kept_at_once():
