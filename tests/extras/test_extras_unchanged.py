@@ -95,7 +95,6 @@ def test_a_process_and_an_island_split_the_data_and_end_with_one_model(
     for name, seen, num_ranks in (("a", a["seen"], 1), ("b", b["seen"] + b_other["seen"], 2)):
         row = run.row(name)
         assert {x % 2 for x in seen} == ({row.shard} if data else {0, 1})
-        tokens_of_a_rank = 2 * 4 if integration == "huggingface" else 2
-        assert row.tokens_processed == row.local_step * num_ranks * tokens_of_a_rank
+        assert row.tokens_processed == row.local_step * num_ranks * 2 * 4, "two rows of 4 ids"
     for folder in ("output", "logs") if integration == "lightning" else ("output",):
         assert {x.name for x in Path(folder).iterdir()} == {"a", "b"}
