@@ -111,7 +111,8 @@ class TrainerLoop:
 
     def can_add_epochs(self, own: Count) -> bool:
         """Whether `add_epochs` works. It extends an epoch, so the Trainer must have one left."""
-        return bool(own.epoch < self._trainer.state.num_train_epochs)
+        trainer = self._trainer
+        return own.epoch < trainer.state.num_train_epochs and hasattr(trainer, "_run_epoch")
 
     def add_epochs(self, num_epochs: int) -> contextlib.AbstractContextManager[None]:
         """Makes the Trainer run epochs that it has left out because of its checkpoint."""
@@ -182,7 +183,11 @@ class TrainerLoop:
 class LeasedLoop(TrainerLoop):
     """Runs the Trainer's epochs over leased batches, of which it cannot plan the number.
 
-    It calls ``on_epoch`` before an epoch's first step.
+    Args:
+        trainer: as for `TrainerLoop`.
+        loader: likewise.
+        leased: gives the batches.
+        on_epoch: called before an epoch's first step.
     """
 
     def __init__(

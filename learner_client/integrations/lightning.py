@@ -3,7 +3,12 @@
 The run records the trainer's step, epoch and batch (a `Count`) with the position of its data. After
 a restart, that *recorded* count replaces the trainer's *own*, which is 0 or comes from Lightning's
 checkpoint. The loop reads its loader through a `LeasedFeed`, which divides it among the sites, or
-else through a `Feed`, by which the learner follows the position.
+else through a `Feed`, by which the learner follows the position. The *published* parameters are the
+run's merged model.
+
+To *join* is to register with the run's leader. A learner is *draining* once it is told to stop
+before the run's end. A *restored* run was set back to a snapshot, perhaps to before Lightning's
+checkpoint. The loop is *movable* if this version of Lightning lets its counters be set.
 """
 
 # ruff: noqa: ANN401 - a batch is whatever the user's loader gives
@@ -101,12 +106,15 @@ class DilocoCallback(LearnerCallback, Callback):
         self._restore_optimizers: Callable[[], None] | None = None
         if is_replaced and (inner_state := self._inner_state):
             self._restore_optimizers = partial(inner_state.restore, inner_state.capture())
-        self._loop = FitLoop(trainer, self._can_lease)
+        combine = self._import("utilities").CombinedLoader
+        self._loop = FitLoop(trainer, combine, self._trainer_record.warn, self._can_lease)
         if self.split_data and self.learner.settings.data_mode == "shards":
             self._split_loaders_of(trainer)
         self._feed: Feed | None = None
         self._is_training = False
-        self.while_joined.enter_context(self._loop.take_control(partial(self._on_loader, trainer)))
+        if self._loop.is_movable:
+            on_loader = partial(self._on_loader, trainer)
+            self.while_joined.enter_context(self._loop.take_control(on_loader))
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Continues the count and the data, and takes control of the restored schedulers."""
@@ -117,8 +125,11 @@ class DilocoCallback(LearnerCallback, Callback):
             self._restore_optimizers = None
         own = self._loop.read_count()
         schedules = list(self._list_schedules(trainer, own))
-        lengths = [phases.length * period for _, phases, period in schedules if phases]
-        self._continue_trainer(trainer, own, lengths)
+        if self._loop.is_movable:
+            lengths = [phases.length * period for _, phases, period in schedules if phases]
+            self._continue_trainer(trainer, own, lengths)
+        else:
+            self.limit_run(own.limit or math.inf)
         self._is_training = True
         for config, phases, period in schedules:
             if config.interval == "step":
@@ -277,7 +288,10 @@ class DilocoCallback(LearnerCallback, Callback):
     def _continue_trainer(self, trainer: Trainer, own: Count, lengths: Sequence[float]) -> None:
         """Moves the trainer and its data to where this data shard's last process was.
 
-        Call it before the first batch. ``lengths`` has the inner steps of each schedule that ends.
+        Args:
+            trainer: a trainer that has yet to take its first batch.
+            own: its count so far.
+            lengths: the inner steps of each of its schedules that has an end.
         """
         loop = self._loop
         recorded = self._recorded_count

@@ -12,7 +12,8 @@ import math
 import sys
 from collections.abc import Callable, Iterator
 from dataclasses import replace
-from typing import Any
+from types import SimpleNamespace
+from typing import Any, Final
 
 from learner_client.core.trainer_count import Count
 from learner_client.data.cursor import epoch_of, set_epoch
@@ -20,20 +21,58 @@ from learner_client.data.loaders import inspection
 from learner_client.integrations.feed import Feed
 from learner_client.integrations.leasing import LeasedFeed, Limits
 from learner_client.integrations.unchanged import wrap_method
+from learner_client.private_names import Warn, has_names
+
+_NAMES: Final = (
+    "CombinedLoader._flattened",
+    "fit_loop._combined_loader",
+    "fit_loop._combined_loader_states_to_load",
+    "fit_loop._data_fetcher",
+    "fit_loop._load_combined_loader_states",
+    "fit_loop._restarting",
+    "fit_loop.epoch_progress.increment_by",
+    "fit_loop.reset_restart_stage",
+    "fit_loop.setup_data",
+    "fit_loop.epoch_loop._batches_that_stepped",
+    "fit_loop.epoch_loop._num_ready_batches_reached",
+    "fit_loop.epoch_loop._should_check_val_epoch",
+    "fit_loop.epoch_loop._should_check_val_fx",
+    "fit_loop.epoch_loop.automatic_optimization.optim_progress.optimizer.step",
+    "fit_loop.epoch_loop.batch_progress.current.increment_by",
+    "fit_loop.epoch_loop.manual_optimization.optim_step_progress",
+    "fit_loop.epoch_loop.on_run_start",
+    "fit_loop.epoch_loop.reset_restart_stage",
+    "fit_loop.epoch_loop.val_loop.reset_restart_stage",
+)
+"""What `FitLoop` needs beyond Lightning's public interface."""
 
 
 class FitLoop:
     """The fit loop of one trainer.
 
     Args:
+        trainer: the trainer.
+        combine: the ``CombinedLoader`` of its package.
+        warn: raises a warning in the run.
         can_lease: whether the leases position a loader, in place of its saved state.
 
     Attributes:
+        is_movable: whether this release of Lightning has all of `_NAMES`. If not, only
+            `read_count`, `num_steps` and `drop_loader` work.
         has_restored_loader: whether Lightning's checkpoint has given a loader its state.
     """
 
-    def __init__(self, trainer: Any, can_lease: Callable[[object], bool]) -> None:
+    def __init__(
+        self,
+        trainer: Any,
+        combine: Callable[[Any], object],
+        warn: Warn,
+        can_lease: Callable[[object], bool],
+    ) -> None:
         self._can_lease = can_lease
+        owners = SimpleNamespace(fit_loop=trainer.fit_loop, CombinedLoader=combine([range(1)]))
+        without = "a restarted trainer continues its steps and data only from its own checkpoint"
+        self.is_movable = has_names(owners, _NAMES, "lightning", without=without, warn=warn)
         self._trainer = trainer
         self._fit_loop = trainer.fit_loop
         self._epoch_loop = trainer.fit_loop.epoch_loop

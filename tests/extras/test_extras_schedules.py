@@ -12,7 +12,7 @@ from torch.optim import lr_scheduler
 from benchmarks.harness.polling import wait_for
 from decoupled_diloco.errors import UsageError
 from learner_client import Learner
-from learner_client.integrations import huggingface, lightning
+from learner_client.integrations import huggingface, lightning, lightning_loop
 from learner_client.integrations.schedule import FleetSchedule, Span, span_of
 from learner_client.integrations.tokens import count_declared
 from tests.extras.trainers import QUIET, Module, Padded, hf_trainer, local, pl_trainer
@@ -307,3 +307,10 @@ def test_lightning_counts_the_tokens_under_a_key_of_the_batch():
     assert count_declared("input_ids", len, batch) == 10
     with pytest.raises(UsageError, match="among input_ids, labels"):
         count_declared("ids", len, batch)
+
+
+def test_lightning_without_a_private_name_still_trains_and_follows_the_run(monkeypatch, caplog):
+    monkeypatch.setattr(lightning_loop, "_NAMES", (*lightning_loop._NAMES, "fit_loop._renamed"))
+    rates = pl_rates(local(lightning, 4), lambda x: lr_scheduler.CosineAnnealingLR(x, FAR))
+    assert rates == pytest.approx(cosine(4), abs=1e-6)
+    assert "FEATURE_DISABLED: this version of lightning lacks fit_loop._renamed" in caplog.text
