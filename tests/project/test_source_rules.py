@@ -211,6 +211,8 @@ def test_a_process_pool_is_caught(text):
 
 
 def test_every_reason_is_in_the_catalogue_under_its_own_name():
+    source = Path(errors.__file__).read_text()
+    assert set(re.findall(r'(?m)^    (\w+) = "\w+", ', source)) == set(Reason), "with a handling"
     assert all(reason.name == reason.value for reason in Reason)
 
 
