@@ -6,7 +6,7 @@ The commands import the server only when they run, so that ``--help`` answers at
 import asyncio
 import gc
 import os
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Mapping
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -130,20 +130,13 @@ def shard(config_file: Path | None, **flags: object) -> int:
     """
     from synchronizer_server.server import serve_shard
 
-    return _run_process("shard", serve_shard, flags, config_file)
-
-
-def _run_process(
-    name: str,
-    serve: Callable[[ServerSettings], Coroutine[object, object, int]],
-    flags: dict[str, object],
-    config_file: Path | None,
-) -> int:
     settings = _load(ServerSettings, "synchronizer", flags, config_file).value
-    configure_logging(log_format="json" if settings.log_format == "json" else "text", process=name)
+    configure_logging(
+        log_format="json" if settings.log_format == "json" else "text", process="shard"
+    )
     gc.freeze()
     with asyncio.Runner(loop_factory=loop_factory()) as runner:
-        return runner.run(serve(settings))
+        return runner.run(serve_shard(settings))
 
 
 @cli.command()

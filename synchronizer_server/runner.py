@@ -33,9 +33,6 @@ class ThreadRunner:
 
     ``run_in_executor`` would spend several times as long on each job, for its second future and its
     locks. A job whose future is cancelled does not start.
-
-    Args:
-        name: name of the thread.
     """
 
     def __init__(self, name: str) -> None:

@@ -40,11 +40,12 @@ from decoupled_diloco.v1.admin_pb2 import InviteRequest
 from decoupled_diloco.values.urls import Url
 from synchronizer_server.capacity.check import check_capacity, has_usual_memory
 from synchronizer_server.election.authentication import read_key
-from synchronizer_server.election.leadership import Candidate
+from synchronizer_server.election.leadership import Candidate, Election
 from synchronizer_server.http.facts import Sources
 from synchronizer_server.http.history import History
 from synchronizer_server.http.listener import INSECURE_HTTP_HINT, StatusPage
 from synchronizer_server.http.metrics import Metrics, ProcessView, view_of
+from synchronizer_server.leader.dependencies import Resources
 from synchronizer_server.leader.first_layout import RoomCheck
 from synchronizer_server.leader.snapshot_uploads import SnapshotUploads
 from synchronizer_server.membership.base import Membership
@@ -55,8 +56,7 @@ from synchronizer_server.membership.redis_client import RedisClient
 from synchronizer_server.membership.redis_credentials import RedisFiles
 from synchronizer_server.membership.redis_lease import RedisLease
 from synchronizer_server.merge.flattening import threads_for
-from synchronizer_server.node.assembly import Resources
-from synchronizer_server.node.election_setup import Election, new_election
+from synchronizer_server.node.election_setup import new_election
 from synchronizer_server.node.node import Node
 from synchronizer_server.node.own_certificates import OwnCertificates
 from synchronizer_server.node.ports import COMMON_SERVICES, SERVICES, Ports
@@ -101,7 +101,6 @@ class Server:
 
     Args:
         run: settings of the run.
-        settings: settings of this process.
 
     Attributes:
         node: its roles; None until it has opened its store.
@@ -192,7 +191,7 @@ class Server:
             scrub=scrubber.scrub,
             num_loaded=lambda: store.num_loaded + (shards.num_loaded if shards else 0),
             store_hang=self._store_watch.describe_hang,
-            tape=_tape_options(settings),
+            tape_options=_tape_options(settings),
             record_settings=lambda: store.originals.update(
                 record_settings(settings.store, self._run)
             ),
@@ -200,11 +199,11 @@ class Server:
             collect_garbage=gc.collect,
         )
         try:
-            self._check_settings()
-            election = (
-                None if lease_store is None else self._election(lease_store, resources, store)
-            )
-            return await self._serve(resources, election, store, scrubber)
+            check_settings(settings.store, self._run, settings.tape_dir)
+            if self.choice is not None:
+                self.choice.log()
+            election = None if lease_store is None else self._election(lease_store, resources)
+            return await self._serve(resources, election, scrubber)
         finally:
             self._close_runners(resources)
             store.close()
@@ -215,11 +214,6 @@ class Server:
         if (choice := self.choice) is None or not choice.is_interval_open:
             return None
         return lambda layout, run: choice.allows(run) and has_usual_memory(shards, layout, run)
-
-    def _check_settings(self) -> None:
-        check_settings(self._settings.store, self._run, self._settings.tape_dir)
-        if self.choice is not None:
-            self.choice.log()
 
     def _check_addresses(self) -> None:
         settings = self._settings
@@ -321,13 +315,10 @@ class Server:
         self._redis = client
         return RedisMembership(client), RedisLease(client) if settings.peers else None
 
-    def _election(
-        self, lease_store: LeaseStore, resources: Resources, store: DiskStore
-    ) -> Election:
+    def _election(self, lease_store: LeaseStore, resources: Resources) -> Election:
         settings = self._settings
         assert self._redis is not None, "peers require Redis"
-        peers = settings.peer_addresses
-        identity = StoreIdentity(settings.store, originals=store.originals)
+        identity = StoreIdentity(settings.store, originals=resources.store.originals)
         candidate = Candidate(
             run_id=self._run.run_id,
             leader_id=secrets.token_hex(8),
@@ -341,19 +332,19 @@ class Server:
             candidate,
             lease_store=lease_store,
             identity=identity,
-            peers=peers,
+            peers=settings.peer_addresses,
             resources=resources,
             runner=self._replication_runner,
         )
 
     async def _serve(
-        self, resources: Resources, election: Election | None, store: DiskStore, scrubber: Scrubber
+        self, resources: Resources, election: Election | None, scrubber: Scrubber
     ) -> int:
         board = Switchboard()
         node = self.node = Node(self._run, self._settings, resources, board, election)
         ports = self._ports(board)
         delay = LoopDelay()
-        view = view_of(node, board, election, self._run.run_id, delay)
+        view = view_of(node, self._run.run_id, delay)
         page = self._page(view, election, ports.port)
 
         async def serve() -> None:
@@ -363,7 +354,7 @@ class Server:
             await ports.set_health(serving=True)
 
         resharding = Resharding(
-            store=store,
+            store=resources.store,
             path=self._settings.store,
             snapshots=self._snapshots,
             shards=resources.shards,
@@ -384,7 +375,7 @@ class Server:
             ports.authority.remind_peers(),
         ]
         if election is not None and not (self._settings.snapshots or self._settings.shards):
-            series = store.snapshots, node.followed_cut, self._run, self._snapshot_runner
+            series = resources.store.snapshots, node.followed_cut, self._run, self._snapshot_runner
             works.append(keep_standby_snapshots(*series))
         beside = [asyncio.ensure_future(work) for work in works]
         try:

@@ -106,7 +106,6 @@ class Account:
 
     Args:
         pace: the pace of the fleet, with the run's settings and number of fragments.
-        roster: the learners.
         restored_term: the first term after the last restore of a snapshot; 0 without one.
 
     Attributes:

@@ -31,11 +31,16 @@ class Effect:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class GrantSeed(Effect):
-    """Ask this incarnation to upload the initial weights."""
+class LearnerEffect(Effect):
+    """An effect that concerns one incarnation of a learner."""
 
     learner_id: str
     incarnation: Incarnation
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class GrantSeed(LearnerEffect):
+    """Ask this incarnation to upload the initial weights."""
 
 
 @frequent
@@ -57,11 +62,9 @@ class SendSchedule(Effect):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class SendDrain(Effect):
+class SendDrain(LearnerEffect):
     """Ask a learner to finish its step and leave."""
 
-    learner_id: str
-    incarnation: Incarnation
     reason: str
 
 
@@ -73,28 +76,21 @@ class SendStop(Effect):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Fence(Effect):
+class Fence(LearnerEffect):
     """Close all open calls of this earlier incarnation with FENCED."""
-
-    learner_id: str
-    incarnation: Incarnation
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class CloseStream(Effect):
+class CloseStream(LearnerEffect):
     """Close the report stream of a learner, which may then reconnect."""
 
-    learner_id: str
-    incarnation: Incarnation
     reason: Reason
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class GrantData(Effect):
+class GrantData(LearnerEffect):
     """Send a data lease to this incarnation, or None if it cannot have another one yet."""
 
-    learner_id: str
-    incarnation: Incarnation
     lease: DataLease | None
 
 
@@ -136,7 +132,6 @@ class MergeRound(Effect):
 
     Attributes:
         global_step: the round.
-        fragment: its fragment.
         roll_back_to: in a rollback, the retained version to publish again with zero residual and
             momentum. Nothing was accumulated in such a round.
     """
@@ -223,7 +218,7 @@ class WaitChanged(Effect):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class LearnerChanged(Effect):
+class LearnerChanged(LearnerEffect):
     """A learner's membership state changed.
 
     Attributes:
@@ -231,8 +226,6 @@ class LearnerChanged(Effect):
         reason: human-readable cause.
     """
 
-    learner_id: str
-    incarnation: Incarnation
     state: str
     reason: str
 
@@ -283,7 +276,7 @@ class EndSnapshot(Effect):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class QuarantineChanged(Effect):
+class QuarantineChanged(LearnerEffect):
     """A learner entered or left quarantine.
 
     Attributes:
@@ -291,22 +284,18 @@ class QuarantineChanged(Effect):
         seconds: duration of the quarantine; 0 if it lasts until the next `LossJudged`.
     """
 
-    learner_id: str
-    incarnation: Incarnation
     reason: str
     seconds: float
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class CountersCut(Effect):
+class CountersCut(LearnerEffect):
     """A learner's implausible counters were clamped. Emitted once per run of such pushes.
 
     Attributes:
         detail: the claimed and the clamped values.
     """
 
-    learner_id: str
-    incarnation: Incarnation
     detail: str
 
 

@@ -39,6 +39,14 @@ class Event:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class LearnerEvent(Event):
+    """An event of one incarnation of a learner."""
+
+    learner_id: str
+    incarnation: Incarnation
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class LayoutFixed(Event):
     """The first learner has supplied the model, which ``strategy`` cuts into P fragments."""
 
@@ -55,7 +63,7 @@ class IncarnationTaken(Event):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class LearnerJoined(Event):
+class LearnerJoined(LearnerEvent):
     """A learner was granted an incarnation, which fences all its earlier ones.
 
     Attributes:
@@ -68,8 +76,6 @@ class LearnerJoined(Event):
         sources: by source, the data leases that it held in its previous incarnation.
     """
 
-    learner_id: str
-    incarnation: Incarnation
     shard: int
     records_parts: bool = True
     rests_at_budget: bool = False
@@ -80,27 +86,19 @@ class LearnerJoined(Event):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class StreamOpened(Event):
+class StreamOpened(LearnerEvent):
     """A learner's report stream opened, so the learner can be pulled."""
 
-    learner_id: str
-    incarnation: Incarnation
-
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class StreamClosed(Event):
+class StreamClosed(LearnerEvent):
     """A learner's report stream broke. The learner is excluded until it reconnects."""
 
-    learner_id: str
-    incarnation: Incarnation
-
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class LearnerLeft(Event):
+class LearnerLeft(LearnerEvent):
     """A learner left the run cleanly."""
 
-    learner_id: str
-    incarnation: Incarnation
     reason: str
 
 
@@ -162,59 +160,49 @@ class LossJudged(Event):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class DataRequested(Event):
+class DataRequested(LearnerEvent):
     """A learner requested data leases. Requests with the same id get the same leases.
 
     Attributes:
         wishes: the leases that it asks for. Each gets one `GrantData`.
     """
 
-    learner_id: str
-    incarnation: Incarnation
     request_id: str
     wishes: tuple[LeaseWish, ...]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class DataReturned(Event):
+class DataReturned(LearnerEvent):
     """A learner returned the untrained rest of its leases in sources that it no longer reads."""
 
-    learner_id: str
-    incarnation: Incarnation
     sources: tuple[SourceClaims, ...]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class DataFailed(Event):
+class DataFailed(LearnerEvent):
     """A learner's script raised on these samples, after its process ran ``num_steps`` steps."""
 
-    learner_id: str
-    incarnation: Incarnation
     ranges: tuple[DataRange, ...]
     num_steps: int
     source: str = UNNAMED
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class LearnerRested(Event):
+class LearnerRested(LearnerEvent):
     """A learner takes no step after ``local_step``. With ``owed`` None, it trains again.
 
     Attributes:
         owed: the fragments with steps that it has yet to push.
     """
 
-    learner_id: str
-    incarnation: Incarnation
     local_step: int
     owed: tuple[int, ...] | None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class PullDeclined(Event):
+class PullDeclined(LearnerEvent):
     """A learner cannot answer a pull now. It has weight 0 in that round."""
 
-    learner_id: str
-    incarnation: Incarnation
     global_step: int
     reason: Reason
 
@@ -235,7 +223,6 @@ class PushOpened(Event):
     """The header of a push arrived. No bytes are staged until the core allows it.
 
     Attributes:
-        key: identifies the push.
         term: term of the round that it answers.
         base: published copy against which it was computed.
         local_step: local step at which the parameters were copied.
@@ -268,7 +255,6 @@ class PushHeld(Event):
     """The leader started or stopped holding up a push. The wait does not count as lateness.
 
     Attributes:
-        key: identifies the push.
         cause: such as `WAIT_FOR_ROOM`; empty when the wait ends.
     """
 
@@ -281,7 +267,6 @@ class PushStaged(Event):
     """A push is complete and has passed the digest, size and finiteness checks.
 
     Attributes:
-        key: identifies the push.
         norm: L2 norm of the outer gradient; the core checks it against the bound.
     """
 
@@ -319,21 +304,17 @@ class PushFailed(Event):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class SeedProgressed(Event):
+class SeedProgressed(LearnerEvent):
     """More bytes of a fragment's initial weights are staged."""
 
-    learner_id: str
-    incarnation: Incarnation
     fragment: int
     staged_bytes: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class SeedStaged(Event):
+class SeedStaged(LearnerEvent):
     """The initial weights of a fragment are complete and valid."""
 
-    learner_id: str
-    incarnation: Incarnation
     fragment: int
 
 
@@ -416,7 +397,6 @@ class RollBack(Event):
     """An operator rolls a fragment back. Check `SynchronizerCore.roll_back_refusal` first.
 
     Attributes:
-        fragment: the fragment.
         reason: the operator's reason.
     """
 
@@ -441,7 +421,6 @@ class RecoveryAsked(Event):
     """A learner asks for the inner state of a peer.
 
     Attributes:
-        recovery_id: identifies the recovery.
         known_global_steps: global step of the version that it has, by fragment.
         site: its site, if a relay can carry the state of a donor there.
     """
@@ -487,25 +466,21 @@ class SnapshotWanted(Event):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class SnapshotRecorded(Event):
+class SnapshotRecorded(LearnerEvent):
     """A learner wrote its checkpoint for a snapshot, or ``missing`` explains why not."""
 
-    learner_id: str
-    incarnation: Incarnation
     global_step: int
     missing: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class SnapshotProgressed(Event):
+class SnapshotProgressed(LearnerEvent):
     """A learner has copied or written more of its checkpoint for the pending snapshot.
 
     Attributes:
         progress: the learner's own count, which changes with every advance.
     """
 
-    learner_id: str
-    incarnation: Incarnation
     progress: int
 
 

@@ -19,7 +19,6 @@ class RunLength:
     starts from the last round's record can tell that the run is complete.
 
     Args:
-        settings: settings of the run.
         global_step: the global step of the record at which the term begins.
         num_tokens: the trained tokens in that record.
 

@@ -56,7 +56,6 @@ class SlowLinks:
 
     Args:
         pace: the pace of the fleet.
-        roster: the learners.
 
     Attributes:
         slow: ids of the learners whose links are slow.

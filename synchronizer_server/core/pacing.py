@@ -47,7 +47,6 @@ class Pace:
     """Moving averages in seconds; None before the first value.
 
     Attributes:
-        settings: settings of the run.
         num_fragments: fragments in the layout, P; it can be fewer than the settings ask for.
         step_s: xi_step, inner step of the median live learner.
         quorum_s: xi_quorum, opening of a round to its K-th fresh report.

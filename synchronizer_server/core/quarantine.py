@@ -45,9 +45,6 @@ class Quarantine:
     The first quarantine lasts two heartbeat timeouts (10 s by default). Each further one lasts
     twice as long, up to 120 timeouts (10 min). An accepted push resets the count. The state belongs
     to the learner id, so rejoining does not end a quarantine.
-
-    Args:
-        settings: settings of the run.
     """
 
     def __init__(self, settings: RunSettings) -> None:

@@ -56,7 +56,6 @@ class DrainRecord:
     """One learner that an operator asked to leave.
 
     Attributes:
-        learner_id: the learner.
         reason: the operator's reason.
         has_left: True once the learner has left.
     """
@@ -136,7 +135,6 @@ class RoundRecord:
     """The state of a run after a round.
 
     Attributes:
-        run_id: the run.
         group: fragment group; always 0.
         term: term of leadership that wrote the record.
         global_step: t of the round; 0 for the seed; at the start of a term, the last t before it.
@@ -156,7 +154,6 @@ class RoundRecord:
         rolled_back: the operator's reason if this round is a rollback, otherwise empty.
         drains: learners that operators asked to leave, and that have not joined again since.
         accounts: by learner id. The leader estimates one that is missing.
-        extensions: see `Extensions`.
         parts: the record and the table of which `with_departed` made it, so that a writer can skip
             a table that it has written before. A changed copy has none, and is written whole.
     """

@@ -48,7 +48,6 @@ class Recovery:
     """One recovery in progress.
 
     Attributes:
-        recovery_id: its id.
         learner_id: the recipient.
         incarnation: the recipient's incarnation.
         known: global step by fragment that the recipient has: the donor must have them too.
@@ -93,11 +92,7 @@ class _NextDonor(NamedTuple):
 
 
 class RecoveryTracker:
-    """Tracks all recoveries in progress, in order of request.
-
-    Args:
-        state: state of the core.
-    """
+    """Tracks all recoveries in progress, in order of request."""
 
     def __init__(self, state: CoreState) -> None:
         self._state = state

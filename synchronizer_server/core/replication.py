@@ -126,7 +126,6 @@ class ReplicationCore:
         is_stalled: set by the driver while this leader makes no progress; see `core.handover`.
         position: last global step that is persisted here.
         published: last global step that was released.
-        standbys: by id.
         may_be_in_sync: stores that the lease store might list, excluding our own.
         members: the stores in ``may_be_in_sync`` that this term inherited or added, and has not
             removed since.

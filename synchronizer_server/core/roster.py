@@ -88,7 +88,6 @@ class Learner:
     """The synchronizer's view of one learner.
 
     Attributes:
-        learner_id: its id.
         incarnation: its newest incarnation.
         shard: its data shard.
         state: its membership state.
@@ -112,9 +111,6 @@ class Learner:
         recent_tokens: the tokens of its recent reports, of which older ones count less.
         recent_s: the time that those tokens took, seconds.
         transfer_s: usual time from a pull to the staged push, seconds; None before the first.
-        num_accepted: pushes accepted.
-        num_dropped: pushes dropped.
-        num_refused: pushes refused.
         last_reason: reason code of its last push that was not accepted.
         lease_lost: True once its data was reclaimed; this incarnation can no longer contribute.
         most_tokens_per_step: the highest value that it ever reported.

@@ -73,9 +73,6 @@ class PendingSnapshot:
 class Snapshots:
     """Runs one snapshot at a time.
 
-    Args:
-        state: the core's state.
-
     Attributes:
         pending: the snapshot in progress.
         cut: S of the newest snapshot that was begun in this term; 0 before the first.

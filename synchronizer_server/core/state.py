@@ -51,7 +51,6 @@ class Restored:
         drains: learners that were asked to leave.
         inherited_tokens: in a branch, the tokens that its ancestors had trained.
         accounts: the rest of each learner's account of work.
-        extensions: the record's extensions.
         search_s: how long a learner may wait for the previous leader before it finds this one,
             seconds.
     """
@@ -109,11 +108,8 @@ class CoreState:
     """State of the synchronizer's core.
 
     Attributes:
-        settings: settings of the run.
-        term: term of leadership.
         num_fragments: fragments of the layout, P; 0 until the first learner brings it.
         quorum: K in force.
-        roster: the learners.
         account: what became of their work.
         lineage: versions of the fragments.
         pace: moving averages.

@@ -35,8 +35,6 @@ class SynchronizerCore:
     """Pure state machine of one synchronizer.
 
     Args:
-        settings: settings of the run.
-        term: term of leadership.
         num_fragments: fragments in the layout, P; 0 until the first learner joins.
         restored: the state loaded from the store; None for a new run.
         now: time, seconds of the shell's monotonic clock.

@@ -33,7 +33,6 @@ class Handshake:
 
     Attributes:
         claim: the leader's claim.
-        standby_id: id of the standby.
         leader_nonce: drawn by the leader for this stream.
         standby_nonce: drawn by the standby for this stream.
     """

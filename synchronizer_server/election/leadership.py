@@ -10,7 +10,7 @@ import asyncio
 import logging
 import random
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason
@@ -28,6 +28,8 @@ from synchronizer_server.core.election import (
     promotion_refusal,
 )
 from synchronizer_server.membership.lease_base import LeaseStore, LeaseView
+from synchronizer_server.runner import Runner
+from synchronizer_server.store.identity import StoreIdentity
 
 logger = logging.getLogger(__name__)
 
@@ -44,7 +46,6 @@ class Candidate:
     """The identity and parameters with which this process stands for election.
 
     Attributes:
-        run_id: the run.
         leader_id: random id of this process.
         store_id: stable id of its store.
         address: the address that it advertises.
@@ -57,7 +58,7 @@ class Candidate:
     leader_id: str
     store_id: str
     address: str
-    key: bytes
+    key: bytes = field(repr=False)
     timeout_s: float
     lease_store_name: str = "Redis"
 
@@ -72,8 +73,6 @@ class Leadership:
 
     Args:
         candidate: this process's identity.
-        lease_store: holds the leader lease.
-        peers: addresses of the other synchronizers.
         ask_peers: queries them for their role and position.
         clock: monotonic seconds.
         forced_term: the persisted term of a forced promotion; 0 for none.
@@ -103,8 +102,9 @@ class Leadership:
         rng: random.Random | None = None,
     ) -> None:
         self._rng = rng or random.SystemRandom()
-        self._candidate = candidate
-        self._lease_store = lease_store
+        self.candidate = candidate
+        self.lease_store = lease_store
+        self.peers = peers
         self._ask_peers = ask_peers
         self._clock = clock
         self.core = LeaseCore(
@@ -179,10 +179,6 @@ class Leadership:
         """False while the lease store does not answer."""
         return self._changes.reason("Redis") in {None, _REACHABLE}
 
-    def cannot_begin(self, reason: str) -> None:
-        """Records that the elected term could not begin. Call `give_up` next."""
-        self.core.defer_to_peers(reason, self._clock())
-
     def report_wait(self, why: str) -> None:
         """Records and logs why the elected term is not served yet."""
         self.core.why_waiting = why
@@ -196,13 +192,9 @@ class Leadership:
         """Returns whether this process certainly holds the lease."""
         return self.core.holds(self._clock())
 
-    def may_publish(self) -> bool:
-        """Returns whether this process may publish, by the lease or by forced promotion."""
-        return self.core.may_publish(self._clock())
-
     def claim(self) -> Claim:
         """Returns this process's claim. Valid only while it leads."""
-        return self._candidate.claim(self.core.term)
+        return self.candidate.claim(self.core.term)
 
     def known_claim(self) -> Claim | None:
         """Returns the current leader's claim, or None if no leader is known."""
@@ -226,7 +218,7 @@ class Leadership:
 
     async def _read_lease(self) -> LeaseReading | None:
         try:
-            return self._seen(await self._lease_store.read(), self._clock())
+            return self._seen(await self.lease_store.read(), self._clock())
         except DilocoError:
             return None
 
@@ -263,7 +255,7 @@ class Leadership:
         """
         highest = self.highest_claim
         if term > (0 if highest is None else highest.term):
-            return self._candidate.claim(term, anonymous=True)
+            return self.candidate.claim(term, anonymous=True)
         return highest
 
     async def give_up(self, reason: str) -> None:
@@ -273,7 +265,7 @@ class Leadership:
         claim = self.claim()
         self._do(self.core.step_down(reason))
         try:
-            await self._lease_store.release(claim)
+            await self.lease_store.release(claim)
         except DilocoError as error:
             logger.warning(
                 "cannot release the leader lease, which will expire instead: %s", error.message
@@ -286,7 +278,7 @@ class Leadership:
         """
         if not claim.term:
             return True
-        if claim.run_id != self._candidate.run_id or not claim.is_signed_with(self._candidate.key):
+        if claim.run_id != self.candidate.run_id or not claim.is_signed_with(self.candidate.key):
             self.num_bad_claims += 1
             self._changes.log(
                 "claim", "BAD_CLAIM", f"{self.num_bad_claims} leadership claims are not signed"
@@ -314,7 +306,7 @@ class Leadership:
         for effect in effects:
             match effect:
                 case lease.ReadLease():
-                    self._spawn(self._ask(self._lease_store.read()))
+                    self._spawn(self._ask(self.lease_store.read()))
                 case lease.RenewLease():
                     self._spawn(self._ask(self._renew()))
                 case lease.AcquireLease():
@@ -386,22 +378,22 @@ class Leadership:
         self._wake()
 
     def _renew(self) -> Awaitable[LeaseView]:
-        return self._lease_store.renew(
+        return self.lease_store.renew(
             self.claim(),
-            address=self._candidate.address,
-            timeout_s=self._candidate.timeout_s,
-            in_sync={self._candidate.store_id, *self.in_sync()},
+            address=self.candidate.address,
+            timeout_s=self.candidate.timeout_s,
+            in_sync={self.candidate.store_id, *self.in_sync()},
             revision=self.revision(),
             deposes=self.core.is_forced,
         )
 
     async def _acquire(self, request: lease.AcquireLease) -> LeaseView:
         await self.before_acquire()
-        return await self._lease_store.acquire(
-            self._candidate.claim(request.term),
-            address=self._candidate.address,
-            timeout_s=self._candidate.timeout_s,
-            standby_id=self._candidate.store_id,
+        return await self.lease_store.acquire(
+            self.candidate.claim(request.term),
+            address=self.candidate.address,
+            timeout_s=self.candidate.timeout_s,
+            standby_id=self.candidate.store_id,
             surveyed_term=request.surveyed_term,
         )
 
@@ -450,6 +442,25 @@ class Leadership:
     async def _peers(self) -> None:
         self._do(self.core.on_peers(await self._ask_peers(), self._clock()))
         self._wake()
+
+
+@dataclass(frozen=True, slots=True)
+class Election:
+    """The resources that only a synchronizer with peers has.
+
+    Attributes:
+        identity: of this process's store.
+        runner: encodes tensors for standbys.
+    """
+
+    leadership: Leadership
+    identity: StoreIdentity
+    runner: Runner
+
+    @property
+    def addresses(self) -> tuple[str, ...]:
+        """The advertised addresses of all synchronizers, this one first."""
+        return self.leadership.candidate.address, *self.leadership.peers
 
 
 async def _nothing(*_: object) -> None:

@@ -27,12 +27,8 @@ class PeerClient:
 
     Args:
         addresses: ``host:port`` of each peer.
-        run_id: the run.
-        key: the run's key.
         on_claim: called with each claim and its address; returns whether the claim is signed.
-        security: how connections are protected.
         known: returns the current leader's claim, if known. Every request carries it to the peer.
-        opener: opens the gRPC channels.
 
     Attributes:
         num_unproven: number of answers without a valid signature for their request.

@@ -84,7 +84,6 @@ class Pages:
             which prevents DNS rebinding.
         is_serving: returns False once the process is stopping.
         on_stream: called with a request that becomes an event stream.
-        limits: limits on clients.
     """
 
     def __init__(

@@ -33,7 +33,6 @@ class Sources:
             in a thread.
         history: recent events and weights.
         address: the advertised host:port of this synchronizer.
-        peers: addresses of the other synchronizers.
         store: directory of the store.
         free_bytes: returns its last known free space. Asking a disk that hangs would stop the page.
         durability: the store's durability setting.

@@ -8,7 +8,7 @@ import logging
 import math
 import threading
 import time
-from collections import Counter, deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import Any, Final
@@ -56,46 +56,24 @@ class HistoryView:
 
     Attributes:
         events: newest first.
-        shares: each learner's mean share of the merge weight in recent rounds, from 0 to 1. A round
-            without its contribution counts as 0.
+        weights: the merge weights of each recent round, by learner.
     """
 
     events: tuple[Event, ...]
-    shares: Mapping[str, float]
+    weights: tuple[Mapping[str, float], ...]
 
+    @property
+    def shares(self) -> dict[str, float]:
+        """Each learner's mean share of the weight, from 0 to 1. A round that it missed counts as 0.
 
-class Shares:
-    """Each learner's mean share of the merge weight in recent rounds."""
-
-    def __init__(self) -> None:
-        self._rounds: deque[dict[str, float]] = deque()
-        self._sums: dict[str, float] = {}
-        self._times: Counter[str] = Counter()
-
-    def add(self, weights: Mapping[str, float]) -> None:
-        """Adds the weights of a round."""
-        whole = sum(weights.values())
-        is_number = 0.0 < whole < math.inf
-        shares = {x: weight / whole if is_number else 0.0 for x, weight in weights.items()}
-        self._rounds.append(shares)
-        for learner_id, share in shares.items():
-            self._sums[learner_id] = self._sums.get(learner_id, 0.0) + share
-            self._times[learner_id] += 1
-        if len(self._rounds) > SHARE_ROUNDS:
-            self._forget(self._rounds.popleft())
-
-    def _forget(self, shares: Mapping[str, float]) -> None:
-        for learner_id, share in shares.items():
-            self._times[learner_id] -= 1
-            if self._times[learner_id]:
-                self._sums[learner_id] -= share
-            else:
-                del self._times[learner_id], self._sums[learner_id]
-
-    def mean(self) -> dict[str, float]:
-        """Returns the mean share of each learner, from 0 to 1."""
-        number = len(self._rounds)
-        return {x: min(max(share / number, 0.0), 1.0) for x, share in self._sums.items()}
+        It visits every weight, so read it off the event loop.
+        """
+        sums: defaultdict[str, float] = defaultdict(float)
+        for weights in self.weights:
+            whole = sum(weights.values())
+            for learner_id, weight in weights.items():
+                sums[learner_id] += weight / whole if 0.0 < whole < math.inf else 0.0
+        return {learner_id: total / len(self.weights) for learner_id, total in sums.items()}
 
 
 class Events:
@@ -138,7 +116,7 @@ class History:
         self._wall = wall
         self._clock = clock
         self._lock = threading.Lock()
-        self._shares = Shares()
+        self._weights: deque[Mapping[str, float]] = deque(maxlen=SHARE_ROUNDS)
         self._store_failure = ""
         self._num_events = 0
         self._news = Events(MAX_EVENTS)
@@ -163,7 +141,7 @@ class History:
             zero = self._wall() - self._clock()
             return HistoryView(
                 events=tuple(replace(x, time=round(zero + x.time, 3)) for x in events),
-                shares=self._shares.mean(),
+                weights=tuple(self._weights),
             )
 
     def _note(self, subject: str, text: str, to: Events | None = None) -> None:
@@ -193,7 +171,7 @@ class History:
         self._persisted()
         weights = dict(zip(fields["contributors"], fields["weights"], strict=True))
         if weights:  # a rolled-back fragment has no contributors
-            self._shares.add(weights)
+            self._weights.append(weights)
         for learner_id, reason in fields["dropped"].items():
             self._note(learner_id, f"was left out of a round: {reason}", self._left_out)
 

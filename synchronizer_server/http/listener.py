@@ -48,7 +48,6 @@ class StatusPage:
         sources: the sources of the page's data.
         is_serving: returns False once the process is stopping.
         insecure: whether other machines and other accounts may read the page.
-        limits: limits on clients.
 
     Raises:
         UsageError: PORT_IN_USE if the address cannot be bound, CONFIG_INVALID if it is malformed,
@@ -90,11 +89,6 @@ class StatusPage:
     def url(self) -> str:
         """The URL of the page."""
         return f"http://{self.address}/"
-
-    @property
-    def num_connections(self) -> int:
-        """Number of open connections."""
-        return len(self._open)
 
     async def start(self) -> None:
         """Starts serving, unless it does already."""

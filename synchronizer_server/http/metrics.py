@@ -22,11 +22,9 @@ from synchronizer_server.core.effects import Outcome
 from synchronizer_server.core.health.verdict import STORE_HANGS
 from synchronizer_server.core.roster import LearnerState
 from synchronizer_server.leader.engine import Engine
-from synchronizer_server.node.election_setup import Election
 from synchronizer_server.node.node import Node
 from synchronizer_server.rpc.access import RULES
 from synchronizer_server.rpc.refusals import Refusals
-from synchronizer_server.service.switchboard import Switchboard
 from synchronizer_server.stats.loop_delay import LoopDelay
 from synchronizer_server.stats.metric_table import (
     CERTIFICATES,
@@ -67,7 +65,6 @@ class ProcessView:
         why_not_ready: returns why this process can neither lead nor take over; empty if it can.
         store_hang: describes a job of its store that hangs; empty if none does.
         leader_page_port: returns the port of the leader's page on a standby; 0 if it is unknown.
-        refusals: counts of refused calls.
         loop_delay: the event loop's delay; None if it is not measured.
         security: supplies the certificates whose expiry is exported.
     """
@@ -84,22 +81,10 @@ class ProcessView:
     security: Security = PLAINTEXT
 
 
-def view_of(
-    node: Node,
-    board: Switchboard,
-    election: Election | None,
-    run_id: str,
-    loop_delay: LoopDelay | None = None,
-) -> ProcessView:
-    """Returns the view of a process, valid across role changes.
-
-    Args:
-        node: its role loop.
-        board: routes its RPCs.
-        election: None without peers.
-        run_id: the run.
-        loop_delay: its event loop's delay; None if it is not measured.
-    """
+def view_of(node: Node, run_id: str, loop_delay: LoopDelay | None = None) -> ProcessView:
+    """Returns the view of a process, valid across role changes."""
+    board = node.board
+    election = node.election
     return ProcessView(
         run_id=run_id,
         status=board.status,
@@ -108,20 +93,16 @@ def view_of(
             None if election is None else election.leadership.lease_store_answers
         ),
         why_not_ready=node.why_not_ready,
-        store_hang=node.store_hang,
+        store_hang=node.resources.store_hang,
         leader_page_port=node.leader_page_port,
-        refusals=node.refusals,
+        refusals=node.resources.refusals,
         loop_delay=loop_delay,
-        security=node.security,
+        security=node.resources.security,
     )
 
 
 class Metrics:
-    """The metrics of one synchronizer, plus standard process metrics (memory, CPU, files).
-
-    Args:
-        view: supplies the values.
-    """
+    """The metrics of one synchronizer, plus standard process metrics (memory, CPU, files)."""
 
     def __init__(self, view: ProcessView) -> None:
         self._view = view
@@ -390,7 +371,7 @@ def _put_engine(sheet: Sheet, engine: Engine) -> None:
         sheet.put("diloco_round_contributors", len(contributions))
         sheet.put("diloco_round_live_learners", max(len(timings.newest.live), len(contributions)))
         sheet.put("diloco_round_tokens", sum(x.num_tokens for x in contributions))
-    for name, histogram in timings.histograms().items():
+    for name, histogram in timings.histograms.items():
         sheet.histogram(name, histogram)
     _put_snapshots(sheet, engine, now)
     _put_warnings(sheet, engine.deps.warnings)

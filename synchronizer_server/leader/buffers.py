@@ -15,7 +15,7 @@ may be changed by a learner that returns.
 import asyncio
 import dataclasses
 import logging
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable
 from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason
@@ -50,8 +50,9 @@ class _Merge:
 class PublishedBuffers:
     """Keeps the newest set of buffers. A set is served only after it is durable.
 
+    A change is finished even if its learner disconnects, so that memory and store agree.
+
     Args:
-        deps: the engine's dependencies.
         is_closed: whether the engine has stopped; a follower may own the store by then.
 
     Attributes:
@@ -70,11 +71,10 @@ class PublishedBuffers:
 
     async def load(self) -> None:
         """Reads the stored set. Damage does not stop the run, since learners offer a new one."""
-        committer = self._deps.committer
         if not self._deps.core.state.seeded:
             return  # the next seeder uploads its own buffers
         try:
-            stored = await committer.store_runner.submit(committer.store.read_buffers)
+            stored = await self._deps.store_runner.submit(self._deps.store.read_buffers)
         except DilocoError as error:
             logger.error("%s; the next set that a learner offers will replace it", error.message)
             return
@@ -124,7 +124,7 @@ class PublishedBuffers:
             DilocoError: MALFORMED; NON_FINITE where finite values would be replaced by NaN or
                 infinity; UNAVAILABLE where the store fails.
         """
-        await _shielded(self._accept(offer, offered))
+        await shield(self._accept(offer, offered))
 
     async def narrow_constants(self, offer: BufferOffer) -> None:
         """Drops the constants that an offer lacks, whether or not its payload is wanted.
@@ -132,7 +132,7 @@ class PublishedBuffers:
         Raises:
             DilocoError: UNAVAILABLE where the store fails.
         """
-        await _shielded(self._narrow_constants(constants_in(offer.buffers)))
+        await shield(self._narrow_constants(constants_in(offer.buffers)))
 
     async def _narrow_constants(self, offered: frozenset[int] | None) -> None:
         async with self._lock:
@@ -149,7 +149,7 @@ class PublishedBuffers:
         if (merge := self._merge) is None:
             return
         if not await is_set_within(merge.closed, min(wait_s, MAX_MERGE_WAIT_S)):
-            await _shielded(self._give_up_on(merge))
+            await shield(self._give_up_on(merge))
 
     async def _give_up_on(self, merge: _Merge) -> None:
         async with self._lock:
@@ -201,7 +201,6 @@ class PublishedBuffers:
             merge.closed.set()
 
     async def _keep(self, buffers: BufferSet) -> None:
-        committer = self._deps.committer
         if self._is_closed():
             raise DilocoError(Reason.DRAINING, "the synchronizer is stopping; try again")
         # A mean that began before `narrow_constants` must not bring a dropped constant back.
@@ -209,7 +208,7 @@ class PublishedBuffers:
         if known is not None and buffers.constants is not None:
             buffers = dataclasses.replace(buffers, constants=known & buffers.constants)
         try:
-            await committer.store_runner.submit(lambda: committer.store.keep_buffers(buffers))
+            await self._deps.store_runner.submit(lambda: self._deps.store.keep_buffers(buffers))
         except DilocoError as error:
             message = f"the buffers could not be stored: {error.message}"
             self._log.log("buffers", str(error.reason), message, level=logging.WARNING)
@@ -235,10 +234,3 @@ class PublishedBuffers:
 
     def _full_syncs(self, global_step: int) -> int:
         return global_step // max(self._deps.committer.updates.num_fragments, 1)
-
-
-async def _shielded(change: Coroutine[object, object, None]) -> None:
-    """Finishes a change even if the learner disconnects, so that memory and store agree."""
-    work = asyncio.ensure_future(change)
-    work.add_done_callback(lambda done: done.cancelled() or done.exception())
-    await shield(work)

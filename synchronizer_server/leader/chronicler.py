@@ -41,7 +41,6 @@ class Chronicler:
     """Keeps the chronicle during one term.
 
     Args:
-        deps: the engine's components.
         save_soon: is called after an event that no round may follow.
 
     Attributes:

@@ -55,13 +55,11 @@ class RunCurves:
     """The curves during one term.
 
     Args:
-        deps: the engine's components.
         spawn: starts a task that ends with the term.
         is_closed: returns whether the term has ended, so that a follower may own the store.
 
     Attributes:
         current: the curves now. The object never changes, so any thread may read it.
-        chronicler: keeps the chronicle.
     """
 
     def __init__(self, deps: Dependencies, spawn: Spawn, is_closed: Callable[[], bool]) -> None:
@@ -69,7 +67,7 @@ class RunCurves:
         self._spawn = spawn
         self._is_closed = is_closed
         self.chronicler = Chronicler(deps, self.save_soon)
-        self._writer = CurveWriter(deps.committer.store)
+        self._writer = CurveWriter(deps.store)
         self._first_step = deps.core.state.committed
         # Exists while a write is requested and has not begun, and is set when that write ends.
         self._next_write: asyncio.Event | None = None
@@ -91,7 +89,7 @@ class RunCurves:
         """Reads the stored curves, and drops the points of discarded rounds; blocks."""
         restored_term = went_back.term if went_back else 0
         try:
-            stored = self._deps.committer.store.read_curves()
+            stored = self._deps.store.read_curves()
         except DilocoError as error:
             logger.error("the run's curves begin anew: %s", error.message)
             stored = None

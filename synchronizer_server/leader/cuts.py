@@ -42,7 +42,6 @@ class Cuts:
     """The readers of one term. Each renews its cut before a fragment, and during a long fetch.
 
     Args:
-        deps: the engine's components.
         fragments: keeps the versions that readers lack.
         totals: counts the bytes that they read.
         spawn: starts a task that ends with the term.

@@ -1,17 +1,22 @@
 """The components that an engine is built from."""
 
 import asyncio
+import random
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from decoupled_diloco.codecs import MAX_PARTS
+from decoupled_diloco.layout import Layout
+from decoupled_diloco.rpc.channel import ChannelOpener, open_channel
 from decoupled_diloco.rpc.claims import Claim
+from decoupled_diloco.security.credentials import PLAINTEXT, Security
 from decoupled_diloco.settings import RunSettings
-from decoupled_diloco.telemetry.journal import Journal
+from decoupled_diloco.telemetry.journal import Journal, Observer
 from synchronizer_server.core.synchronizer import SynchronizerCore
 from synchronizer_server.fragments.commits import Committer
+from synchronizer_server.leader.first_layout import RoomCheck
 from synchronizer_server.leader.snapshot_uploads import SnapshotUploads
 from synchronizer_server.membership.base import Membership
 from synchronizer_server.replication.replicas import Replicas
@@ -19,7 +24,8 @@ from synchronizer_server.rpc.refusals import Refusals
 from synchronizer_server.runner import Runner
 from synchronizer_server.shards.group import Shards
 from synchronizer_server.stats.run_warnings import RunWarnings
-from synchronizer_server.tape.recording import TapeSession
+from synchronizer_server.store.disk import DiskStore
+from synchronizer_server.tape.recording import TapeOptions, TapeSession
 
 _TICK_S: Final = 0.25
 _LONGEST_GAP_S: Final = 2 * _TICK_S
@@ -79,59 +85,100 @@ class AwakeClock:
         return tick.paused_s + max(loop_time - tick.loop_time - _LONGEST_GAP_S, 0.0)
 
 
-@dataclass(slots=True, kw_only=True)
-class Dependencies:
-    """The components of an engine, passed in so that tests can replace them.
+@dataclass(kw_only=True)
+class Resources:
+    """The external resources of a synchronizer. Scripted fleets supply their own.
 
     Attributes:
-        settings: settings of the run.
-        core: the state machine.
-        membership: records the live learners and their incarnations.
-        committer: persists and publishes.
-        tensors_runner: runs tensor work.
+        membership: tracks which learners are alive.
+        snapshot_runner: copies snapshots; by default the store's runner.
+        digest_runner: hashes fragments for watchers; by default the tensors' runner.
         clock: monotonic seconds.
-        journal: event log for reports.
-        max_staged_bytes: bound on all pushes in flight.
-        max_peer_bytes: bound on one learner's pushes in flight, and on the updates being sent to
-            it.
-        refusals: records refused calls.
-        claim: this process's leadership claim for the term.
-        replicas: the standbys and the commit barrier; None without peers.
+        journal_path: file to write events to; None for no file.
+        on_event: called with every journal event.
+        security: how connections to other synchronizers are protected.
         shards: the processes that hold the fragments; None if this one does.
         max_parts: the most parts in which this process takes one push.
         scratch: the folder of the copies that are kept for readers; None keeps them in memory.
         uploads: sends snapshots to object storage; None if they stay on disk.
-        scrub: checks and repairs the store; None if it cannot be damaged.
+        scrub: checks the store's files and repairs them from memory; None if it has no files.
+        num_loaded: counts the fragments and ranges that the store and the shards have loaded.
         store_hang: describes a job of the store's runner that hangs; empty if none does.
-        on_claim: receives a leadership claim and returns whether it is signed; None without peers.
-        addresses: addresses of all synchronizers, this one first; empty without peers.
-        tape: records the tape (the event log for replay); None if recording is off.
-        warnings: the run's warnings in this term.
+        tape_options: how the tape is recorded; None for no tape.
+        record_settings: writes the run's settings into the store. Called once the store has
+            loaded, so that a damaged one is left as it is.
+        on_other_settings: called with the settings of a leader that this standby cannot follow.
+            It may raise to end the server.
+        check_capacity: raises DilocoError if a new run's model does not fit. It may block.
+        has_room: see `first_layout`; None unless the first join may replace the recipe's H and P.
+        check_snapshots: raises DilocoError if a new run cannot use the folder of snapshots.
+        opener: opens the gRPC channels to other synchronizers.
+        rng: draws the term of a forced promotion.
+        collect_garbage: frees what a past term or stream holds in reference cycles. That can be a
+            copy of the model, in too few objects to trigger the garbage collector.
     """
 
-    settings: RunSettings
-    core: SynchronizerCore
+    store: DiskStore
     membership: Membership
-    committer: Committer
     tensors_runner: Runner
+    store_runner: Runner
+    snapshot_runner: Runner | None = None
+    digest_runner: Runner | None = None
     clock: Callable[[], float]
-    journal: Journal
-    max_staged_bytes: int
-    max_peer_bytes: int
-    refusals: Refusals
-    claim: Claim
-    replicas: Replicas | None = None
+    journal_path: Path | None = None
+    on_event: Observer | None = None
+    security: Security = PLAINTEXT
+    refusals: Refusals = field(default_factory=Refusals)
     shards: Shards | None = None
     max_parts: int = MAX_PARTS
     scratch: Path | None = None
     uploads: SnapshotUploads | None = None
     scrub: Callable[[], Awaitable[None]] | None = None
+    num_loaded: Callable[[], int] = lambda: 0
     store_hang: Callable[[], str] = lambda: ""
-    on_claim: Callable[[Claim], bool] | None = None
-    addresses: tuple[str, ...] = ()
+    tape_options: TapeOptions | None = None
+    record_settings: Callable[[], None] = lambda: None
+    on_other_settings: Callable[[RunSettings], None] | None = None
+    check_capacity: Callable[[Layout, RunSettings], None] = lambda _layout, _settings: None
+    has_room: RoomCheck | None = None
+    check_snapshots: Callable[[], Awaitable[None]] | None = None
+    opener: ChannelOpener = open_channel
+    rng: random.Random = field(default_factory=random.SystemRandom)
+    collect_garbage: Callable[[], object] = lambda: None
+
+
+@dataclass(kw_only=True)
+class Dependencies(Resources):
+    """A synchronizer's resources, together with the components of one term.
+
+    Attributes:
+        clock: skips the pauses of this process.
+        committer: persists and publishes.
+        max_staged_bytes: bound on all pushes in flight.
+        max_peer_bytes: bound on one learner's pushes in flight, and on the updates being sent to
+            it.
+        claim: this process's leadership claim for the term.
+        replicas: the standbys and the commit barrier; None without peers.
+        tape: records the tape (the event log for replay); None if recording is off.
+    """
+
+    settings: RunSettings
+    core: SynchronizerCore
+    clock: AwakeClock
+    committer: Committer
+    journal: Journal
+    max_staged_bytes: int
+    max_peer_bytes: int
+    claim: Claim
+    replicas: Replicas | None = None
     tape: TapeSession | None = None
     warnings: RunWarnings = field(init=False)
 
     def __post_init__(self) -> None:
         state = self.core.state
         self.warnings = RunWarnings(self.journal, self.clock, lambda: state.committed)
+
+    @property
+    def addresses(self) -> tuple[str, ...]:
+        """The addresses of all synchronizers, this one first; empty without peers."""
+        return () if self.replicas is None else self.replicas.election.addresses

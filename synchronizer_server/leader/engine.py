@@ -67,47 +67,10 @@ _CLOSE_TRIES: Final = 5
 _CLOSE_TRY_S: Final = 1.0
 
 
-class RollBacks:
-    """Pending rollbacks by fragment. Requests for the same fragment share one result."""
-
-    def __init__(self) -> None:
-        self._waiting: dict[int, asyncio.Future[Version]] = {}
-
-    def wait(self, fragment: int) -> asyncio.Future[Version]:
-        """Returns a future for the version that the rollback publishes."""
-        if fragment not in self._waiting:
-            self._waiting[fragment] = asyncio.get_running_loop().create_future()
-        return self._waiting[fragment]
-
-    def published(self, fragment: int, version: Version) -> None:
-        """Completes the requests for a fragment that was rolled back."""
-        waiting = self._waiting.pop(fragment, None)
-        if waiting is not None:
-            waiting.set_result(version)
-
-    def failed(self, fragment: int, error: DilocoError) -> None:
-        """Fails the requests for a fragment that cannot be rolled back."""
-        waiting = self._waiting.pop(fragment, None)
-        if waiting is not None:
-            waiting.set_exception(error)
-            waiting.exception()  # marks it as retrieved; all callers may have disconnected
-
-    def ended(self) -> None:
-        """Fails all requests, because no further round will open."""
-        for fragment in list(self._waiting):
-            self.failed(
-                fragment,
-                DilocoError(
-                    Reason.DRAINING, f"merging ended before fragment {fragment} was rolled back"
-                ),
-            )
-
-
 class Engine:
     """Runs the leader for one term.
 
     Args:
-        deps: the engine's components.
         layout: layout of the run; None until the first learner joins.
     """
 
@@ -124,7 +87,8 @@ class Engine:
         self.striped_watches = deps.replicas.leader.stripes if deps.replicas else StripedWatches()
         self.striped_donations = StripedDonations()
         self.lanes = Lanes(self.limits)
-        self.roll_backs = RollBacks()
+        self.roll_backs: dict[int, asyncio.Future[Version | DilocoError]] = {}
+        """By fragment, the outcome of a pending rollback, which all its requests share."""
         self.totals = Totals()
         self.timings = Timings(Baseline.of(deps.core.state))
         codecs = AutoCodecs(deps.core.state, deps.committer.num_elements)
@@ -258,7 +222,7 @@ class Engine:
         self.closed = True
         self.close_error = close_error or self.close_error
         self.snapshots.close()
-        self.roll_backs.ended()
+        self._end_roll_backs()
         self.deps.committer.wake_watchers()
         for stream in list(self.streams.values()):
             stream.close(self.close_error)
@@ -311,9 +275,7 @@ class Engine:
                 self._publish(effect)
             case fx.RollBackFailed():
                 self.fragments.cancel_roll_back(effect.fragment)
-                self.roll_backs.failed(
-                    effect.fragment, DilocoError(Reason.STALE_BASE, effect.message)
-                )
+                self._end_roll_back(effect.fragment, DilocoError(Reason.STALE_BASE, effect.message))
             case fx.PersistSeed():
                 self.spawn(self.rounds.persist_seed())
             case fx.PublishSeed():
@@ -356,8 +318,17 @@ class Engine:
         if effect.summary.fragment == 0:
             self.positions.save_soon()
         if effect.summary.rolled_back:
-            fragment = effect.summary.fragment
-            self.roll_backs.published(fragment, self.updates.version(fragment))
+            self._end_roll_back(summary.fragment, self.updates.version(summary.fragment))
+
+    def _end_roll_back(self, fragment: int, outcome: Version | DilocoError) -> None:
+        if (waiting := self.roll_backs.pop(fragment, None)) is not None:
+            waiting.set_result(outcome)
+
+    def _end_roll_backs(self) -> None:
+        """Fails all requests, because no further round will open."""
+        for fragment in list(self.roll_backs):
+            why = f"merging ended before fragment {fragment} was rolled back"
+            self._end_roll_back(fragment, DilocoError(Reason.DRAINING, why))
 
     # -- streams ---------------------------------------------------------------------------------
 
@@ -550,7 +521,7 @@ class Engine:
         )
         if not self.core.state.finished:
             self.snapshots.close()
-        self.roll_backs.ended()
+        self._end_roll_backs()
         self.complete.set()
 
     def log_pause(self, seconds: float) -> None:
@@ -579,7 +550,3 @@ class Engine:
             state=effect.state,
             reason=effect.reason,
         )
-
-    def live_incarnations(self) -> dict[str, Incarnation]:
-        """Returns the live learners and their incarnations, for a heartbeat batch."""
-        return {x.learner_id: x.incarnation for x in self.core.state.roster.live()}

@@ -34,7 +34,6 @@ class Flattening:
     """Keeps the decision in the core's ``extensions``, from which the round records take it.
 
     Args:
-        deps: the engine's components.
         count_samples: see `Meetings.count_samples`.
     """
 

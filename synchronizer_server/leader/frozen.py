@@ -31,8 +31,6 @@ _DETECTED: Final = {
 }
 """The fingerprints in which a difference is only a warning."""
 
-# Compares the fingerprints that a joining learner states with the run's fingerprints.
-
 
 def stated_by(request: pb.JoinRequest) -> dict[str, str]:
     """Returns all fingerprints of a joining learner."""

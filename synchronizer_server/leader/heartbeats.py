@@ -41,7 +41,8 @@ async def beat(engine: Engine, membership: Membership) -> None:
         DilocoError: as ``Membership``.
     """
     state = engine.core.state
-    await membership.heartbeat(engine.live_incarnations(), state.term)
+    live = {x.learner_id: x.incarnation for x in state.roster.live()}
+    await membership.heartbeat(live, state.term)
     if state.seeded:
         await membership.mark_seeded(state.term)
     quorum = state.quorum

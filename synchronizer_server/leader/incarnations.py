@@ -9,7 +9,7 @@ from synchronizer_server.leader.engine import Engine
 def require_run(engine: Engine, run_id: str) -> None:
     """Raises DilocoError RUN_MISMATCH if the caller names a run, and it is another one."""
     if run_id not in ("", ours := engine.deps.settings.run_id):
-        why = f"this synchronizer serves run {ours!r}; check the address"
+        why = f"this synchronizer serves run {ours!r}, not {run_id[:80]!r}; check the address"
         raise DilocoError(Reason.RUN_MISMATCH, why)
 
 

@@ -12,7 +12,6 @@
 import asyncio
 import logging
 from collections import OrderedDict
-from collections.abc import Awaitable, Callable
 from typing import Final
 
 from decoupled_diloco.compat.wire import negotiate, with_flags
@@ -52,7 +51,7 @@ from synchronizer_server.leader.data_leases import (
 )
 from synchronizer_server.leader.data_shards import assign_shard, steps_on
 from synchronizer_server.leader.engine import Engine
-from synchronizer_server.leader.first_layout import RoomCheck, first_layout
+from synchronizer_server.leader.first_layout import first_layout
 from synchronizer_server.leader.frozen import (
     Fingerprints,
     FrozenWeights,
@@ -63,7 +62,7 @@ from synchronizer_server.leader.frozen import (
 )
 from synchronizer_server.leader.health.monitor import HealthMonitor
 from synchronizer_server.leader.heartbeats import record_departure
-from synchronizer_server.leader.incarnations import require_current
+from synchronizer_server.leader.incarnations import require_current, require_run
 from synchronizer_server.leader.scripts import record_script
 from synchronizer_server.rpc.convert import (
     check_id,
@@ -74,7 +73,6 @@ from synchronizer_server.rpc.convert import (
     source_claims_from,
 )
 from synchronizer_server.store.base import RunDescription
-from synchronizer_server.store.disk import DiskStore
 from synchronizer_server.store.run_layout import DATA_MODE_KEY, describe_recipe_values
 
 logger = logging.getLogger(__name__)
@@ -86,42 +84,21 @@ _MAX_RELEASE_CHARACTERS: Final = 32
 MAX_LEARNERS: Final = 10_000
 """Limit on a run's learner ids. The run remembers each of them, and its status lists them all."""
 
-CapacityCheck = Callable[[Layout, RunSettings], None]
-
 
 class JoinHandler:
     """Handles Join and Leave.
 
     Args:
-        engine: the leader's engine.
-        store: stores the layout at the first join.
-        check_capacity: raises DilocoError if the first learner's model does not fit.
-        check_snapshots: raises DilocoError if a new run cannot use the folder of snapshots.
         origin: identity and history of the run. The first join of a new run adds the uid.
         parent: the parent run, in a branch. Data shards resume at the parent's positions, and keep
             their learner ids if possible.
-        has_room: see `first_layout`.
     """
 
-    def __init__(
-        self,
-        engine: Engine,
-        store: DiskStore,
-        check_capacity: CapacityCheck,
-        check_snapshots: Callable[[], Awaitable[None]] | None,
-        origin: RunOrigin,
-        *,
-        parent: Parent | None = None,
-        has_room: RoomCheck | None = None,
-    ) -> None:
-        self._has_room = has_room
+    def __init__(self, engine: Engine, origin: RunOrigin, parent: Parent | None) -> None:
         self._inherited_shards = parent.shards if parent else {}
         self._inherited_steps = parent.local_steps if parent else {}
         self.origin = origin
-        self._check_snapshots = check_snapshots
         self._engine = engine
-        self._store = store
-        self._check_capacity = check_capacity
         self._lock = asyncio.Lock()
         self._frozen: FrozenWeights | None = None
         self._fingerprints = Fingerprints(None)
@@ -150,7 +127,9 @@ class JoinHandler:
         if request.site:
             check_site(request.site)
         protocol = negotiate(request, us="the synchronizer", them="the learner")
-        self._check_run(request)
+        require_run(self._engine, request.run_id)
+        if self._engine.core.state.draining:
+            raise DilocoError(Reason.DRAINING, "the synchronizer is stopping; try again later")
         if request.relays_claim:
             # The learner only relays a claim. A new incarnation would fence the one it uses.
             return pb.JoinResponse(claim=self._engine.claim())
@@ -241,17 +220,6 @@ class JoinHandler:
         while len(self._granted) > _MAX_REMEMBERED:
             self._granted.popitem(last=False)
 
-    def _check_run(self, request: pb.JoinRequest) -> None:
-        run_id = self._engine.deps.settings.run_id
-        if request.run_id and request.run_id != run_id:
-            raise DilocoError(
-                Reason.RUN_MISMATCH,
-                f"this synchronizer serves run {run_id!r}, not "
-                f"{request.run_id!r}; check the address",
-            )
-        if self._engine.core.state.draining:
-            raise DilocoError(Reason.DRAINING, "the synchronizer is stopping; try again later")
-
     def _check_uid(self, request: pb.JoinRequest) -> None:
         """Refuses a learner that holds merged versions of another run with the same id.
 
@@ -269,9 +237,9 @@ class JoinHandler:
     def _check_claim(self, claim: Claim) -> None:
         """Obeys a higher claim that a learner relays, if a synchronizer of this run signed it."""
         deps = self._engine.deps
-        if deps.on_claim is None or claim.term <= deps.claim.term:
+        if deps.replicas is None or claim.term <= deps.claim.term:
             return
-        if deps.on_claim(claim):
+        if deps.replicas.leadership.on_claim(claim):
             raise DilocoError(
                 Reason.NOT_LEADING,
                 f"{claim.text}; ask the other addresses",
@@ -306,9 +274,8 @@ class JoinHandler:
             raise DilocoError(
                 Reason.STORE_LOST,
                 f"run {state.settings.run_id!r} already has merged rounds ({state.seed_forbidden} "
-                "holds "
-                "its versions), but the synchronizer's store is empty: start the synchronizer with "
-                "the store of that run, or begin another run under a new run_id",
+                "holds its versions), but the synchronizer's store is empty: start the "
+                "synchronizer with the store of that run, or begin another run under a new run_id",
             )
 
     async def _check_layout(self, request: pb.JoinRequest) -> list[TensorSpec]:
@@ -325,7 +292,7 @@ class JoinHandler:
                 settings,
                 tensors,
                 request.layout_fingerprint,
-                self._has_room,
+                engine.deps.has_room,
                 request.tokens_per_step,
             )
             self._check_fingerprint(request, first.layout)
@@ -333,7 +300,7 @@ class JoinHandler:
             first.log()
             return shared
         if self._frozen is None:
-            description = await engine.deps.committer.store_runner.submit(self._store.read_run)
+            description = await engine.deps.store_runner.submit(engine.deps.store.read_run)
             self._frozen = FrozenWeights(description)
             self._fingerprints = Fingerprints(description)
         self._fingerprints.check(request)
@@ -357,8 +324,7 @@ class JoinHandler:
             raise DilocoError(
                 Reason.LAYOUT_MISMATCH,
                 "the learner computed a different layout from the same tensors; install the same "
-                "version "
-                "on both sides",
+                "version on both sides",
             )
 
     async def _fix_layout(
@@ -370,8 +336,8 @@ class JoinHandler:
     ) -> None:
         engine = self._engine
         names = request.export_names_json
-        if self._check_snapshots is not None:
-            await self._check_snapshots()
+        if engine.deps.check_snapshots is not None:
+            await engine.deps.check_snapshots()
         self.origin.run_uid = self.origin.run_uid or new_uid()
         description: RunDescription = {
             UID_KEY: self.origin.run_uid,
@@ -384,14 +350,13 @@ class JoinHandler:
 
         def prepare() -> None:
             """Does the work that grows with the number of tensors."""
-            self._check_capacity(layout, settings)
+            engine.deps.check_capacity(layout, settings)
             engine.rounds.flattening.estimate(layout, settings)
             description["layout"] = layout_description(layout)
 
         engine.fragments.check_serving()  # or no learner could upload the initial weights
-        store_runner = engine.deps.committer.store_runner
-        await store_runner.submit(prepare)
-        await store_runner.submit(lambda: self._open_run(description))
+        await engine.deps.store_runner.submit(prepare)
+        await engine.deps.store_runner.submit(lambda: self._open_run(description))
         if engine.deps.replicas is not None:
             engine.deps.replicas.leader.describe(description)
         engine.layout = layout
@@ -411,7 +376,7 @@ class JoinHandler:
     def _open_run(self, description: RunDescription) -> None:
         """Stores the description. While the disk fails, the learner retries instead of exiting."""
         try:
-            self._store.open_run(description)
+            self._engine.deps.store.open_run(description)
         except DilocoError as error:
             if error.reason not in {Reason.DISK_FULL, Reason.STORAGE_FAILED}:
                 raise
@@ -465,8 +430,7 @@ class JoinHandler:
     ) -> None:
         engine = self._engine
         learner_id = request.learner_id
-        stated = (x.source for x in sources)
-        check_sources(engine.core.state, stated)
+        check_sources(engine.core.state, (x.source for x in sources))
         why = engine.core.lease_refusal(
             learner_id, previous, sources, engine.deps.clock(), snapshot=snapshot_from(request)
         )

@@ -5,6 +5,7 @@ connected learner to leave, and retires an absent one at once. A rollback reads 
 and then waits for the fragment's next round, which publishes it.
 """
 
+import asyncio
 import logging
 from typing import Final
 
@@ -122,7 +123,7 @@ async def roll_back(
     refusal = engine.core.roll_back_refusal(fragment)
     if refusal is not None:
         raise DilocoError(*refusal)
-    done = engine.roll_backs.wait(fragment)
+    done = engine.roll_backs.setdefault(fragment, asyncio.Future())
     engine.handle(ev.RollBack(fragment=fragment, reason=reason))
     logger.warning(
         "fragment %d will be rolled back to the version before %s in its next round: %s",
@@ -130,4 +131,6 @@ async def roll_back(
         engine.updates.version(fragment),
         reason,
     )
-    return pb.RollBackFragmentResponse(version=version_to(await shield(done)))
+    if isinstance(outcome := await shield(done), DilocoError):
+        raise outcome
+    return pb.RollBackFragmentResponse(version=version_to(outcome))

@@ -21,12 +21,7 @@ logger = logging.getLogger(__name__)
 
 
 class DataPositions:
-    """The newest position by data shard.
-
-    Args:
-        deps: the engine's dependencies.
-        spawn: starts a background task.
-    """
+    """The newest position by data shard."""
 
     def __init__(self, deps: Dependencies, spawn: Spawn) -> None:
         self._deps = deps
@@ -45,7 +40,7 @@ class DataPositions:
                 still holds those of the discarded rounds.
         """
         try:
-            stored = self._deps.committer.store.read_positions()
+            stored = self._deps.store.read_positions()
         except DilocoError as error:
             logger.error("%s; until then, data resumes from checkpoints or by count", error.message)
             return
@@ -91,15 +86,14 @@ class DataPositions:
             await asyncio.wait([self._saving], timeout=timeout_s)
 
     async def _save(self) -> None:
-        committer = self._deps.committer
         while self._is_due:
             self._is_due = self._has_changed = False
             positions = self.current()
             if self._deps.replicas is not None:
                 self._deps.replicas.leader.send_positions(positions)
-            write = partial(committer.store.keep_positions, positions)
+            write = partial(self._deps.store.keep_positions, positions)
             try:
-                await committer.store_runner.submit(write)
+                await self._deps.store_runner.submit(write)
             except DilocoError as error:
                 self._has_changed = True
                 message = f"the data positions could not be stored yet: {error.message}"

@@ -84,7 +84,7 @@ async def _push_outer_gradient(
     engine.handle(opened)
     engine.snapshots.on_clock(key.learner_id, key.incarnation, header.clock)
     if transfer.answer.done():
-        return await _answer_of(transfer)
+        return transfer.answer.result()
     try:
         _take_header(engine, transfer, header)
         if header.is_relayed:
@@ -97,7 +97,8 @@ async def _push_outer_gradient(
             return resumption(transfer, engine.clock_message())
         if not transfer.answer.done():
             engine.handle(failed(key, error))
-    return await _answer_of(transfer)
+    # Shielded, because other streams of this push may wait for the same answer.
+    return await shield(transfer.answer)
 
 
 def _send_directly(engine: Engine) -> pb.PushResponse:
@@ -106,11 +107,6 @@ def _send_directly(engine: Engine) -> pb.PushResponse:
         shard_addresses=engine.fragments.addresses or [""],
         clock=engine.clock_message(),
     )
-
-
-async def _answer_of(transfer: PendingPush) -> pb.PushResponse:
-    # Shielded, because other streams of this push may wait for the same answer.
-    return await shield(transfer.answer)
 
 
 def _opened(engine: Engine, key: PushKey, header: pb.PushHeader) -> ev.PushOpened:

@@ -75,7 +75,6 @@ class RecoveryBuffer:
     """The buffer between the donor and the recipient of one recovery.
 
     Args:
-        recovery_id: identifies the recovery.
         learner_id: the recipient.
 
     Attributes:
@@ -182,7 +181,6 @@ class Recoveries:
 
     Args:
         send_to: sends a message on a learner's report stream.
-        journal: event log for reports.
     """
 
     def __init__(self, send_to: SendTo, journal: Journal) -> None:

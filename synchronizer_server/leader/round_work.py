@@ -28,6 +28,7 @@ from synchronizer_server.leader.meetings import Meetings
 from synchronizer_server.leader.positions import DataPositions
 from synchronizer_server.leader.sites.routing import Sites
 from synchronizer_server.leader.source_totals import count_by_source, describe_sources
+from synchronizer_server.stats import metric_table
 from synchronizer_server.stats.timings import Timings
 from synchronizer_server.stats.totals import Totals
 
@@ -45,7 +46,6 @@ class RoundWork:
     """Runs the slow steps of rounds off the event loop, and reports the results to the core.
 
     Attributes:
-        deps: the engine's components.
         fragments: merges and commits.
         codecs: chooses the codecs of pushes and updates.
         totals: counts published rounds.
@@ -87,7 +87,7 @@ class RoundWork:
         else:
             return  # the core was notified and collects the pushes again
         committer.hold(step, merged)
-        self.timings.merge.observe(self.deps.clock() - began)
+        self.timings.observe(metric_table.MERGE, self.deps.clock() - began)
         self.handle(ev.RoundMerged(global_step=step, version=merged.update.result))
 
     async def _step(self, effect: fx.MergeRound) -> Merged | None:
@@ -142,7 +142,7 @@ class RoundWork:
         began = clock()
         write_tape = None if self.deps.tape is None else self.deps.tape.cut()
         if (replicas := self.deps.replicas) is not None:
-            self.deps.committer.store.log_limit = replicas.leader.log_limit(step - 1)
+            self.deps.store.log_limit = replicas.leader.log_limit(step - 1)
         try:
             with self.timings.writing(began):
                 persisted = await self.deps.committer.persist(effect.summary, write_tape)
@@ -152,11 +152,11 @@ class RoundWork:
             self.handle(self._persist_failed(step, error))
             return
         self.timings.store_failure = None
-        self.timings.persist.observe(clock() - began)
+        self.timings.observe(metric_table.PERSIST, clock() - began)
         reach(FaultPoint.AFTER_PERSIST)
         began = clock()
         await self._replicate(persisted)
-        self.timings.replicate.observe(clock() - began)
+        self.timings.observe(metric_table.REPLICATE, clock() - began)
         reach(FaultPoint.BEFORE_PUBLISH)
         self.handle(ev.RoundPersisted(global_step=step))
 

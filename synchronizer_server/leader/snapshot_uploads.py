@@ -25,10 +25,6 @@ class SnapshotUploads:
     staging: Path
     runner: Runner
 
-    async def complete(self, run_id: str) -> list[Manifest]:
-        """Returns the complete snapshots, oldest first. Raises RUN_MISMATCH for another run's."""
-        return await self.runner.submit(lambda: self.remote.complete(run_id, self.staging.parent))
-
     async def claim(self, name: SnapshotName, run_id: str) -> None:
         """See `RemoteSnapshots.claim`."""
         await self.runner.submit(lambda: self.remote.claim(name, run_id, self.staging))
@@ -44,7 +40,3 @@ class SnapshotUploads:
             )
         finally:
             stop.set()
-
-    async def drop(self, name: SnapshotName) -> None:
-        """Removes what was uploaded of a failed snapshot."""
-        await self.runner.submit(lambda: self.remote.drop_incomplete(name))

@@ -58,13 +58,10 @@ class SnapshotCoordinator:
     """Handles snapshot requests, and runs their storage work off the event loop.
 
     Args:
-        deps: the engine's components.
         fragments: puts the model into a snapshot.
         positions: returns the position of each data shard.
-        curves: returns the run's curves.
         handle: feeds an event to the core.
         send_all: sends a message to every connected learner.
-        spawn: starts a background task.
 
     Attributes:
         num_complete: snapshots completed in this term.
@@ -104,14 +101,15 @@ class SnapshotCoordinator:
 
     async def _find_complete(self) -> None:
         deps = self.deps
-        store = self.deps.committer.store
-        submit = deps.committer.snapshot_runner.submit
         try:
-            await submit(partial(store.snapshots.clean, deps.claim.term))
-            if deps.uploads is None:
-                complete = await submit(store.snapshots.complete)
+            await self._run(deps.store.snapshots.clean, deps.claim.term)
+            if (uploads := deps.uploads) is None:
+                complete = await self._run(deps.store.snapshots.complete)
             else:
-                complete = await deps.uploads.complete(deps.settings.run_id)
+                find = partial(
+                    uploads.remote.complete, deps.settings.run_id, uploads.staging.parent
+                )
+                complete = await uploads.runner.submit(find)
         except DilocoError as error:
             self._warn(f"snapshots will fail until this is fixed: {error.message}")
             return
@@ -154,8 +152,7 @@ class SnapshotCoordinator:
         num_checkpoints = sum(learner.records_parts for learner in state.roster.live())
         per_parameter = costs.snapshot_bytes(deps.settings) + _CHECKPOINT_BYTES * num_checkpoints
         num_bytes = per_parameter * sum(map(committer.num_elements, range(state.num_fragments)))
-        count = partial(committer.store.snapshots.count_fitting, num_bytes)
-        if not await committer.snapshot_runner.submit(count):
+        if not await self._run(deps.store.snapshots.count_fitting, num_bytes):
             raise DilocoError(
                 Reason.DISK_FULL,
                 f"one needs about {num_bytes / 1e9:.2g} GB, which is over {DISK_SHARE:.0%} of the "
@@ -195,12 +192,10 @@ class SnapshotCoordinator:
         # A manifest that is not submitted yet reads the flag. Any other is written first, because
         # a runner keeps the order of its jobs.
         self._is_permanent = self.deps.core.snapshots.pending is not None
-        committer = self.deps.committer
         if (uploads := self.deps.uploads) is not None:
             await uploads.runner.submit(partial(uploads.remote.make_permanent, name))
         else:
-            job = partial(committer.store.snapshots.make_permanent, name)
-            await committer.snapshot_runner.submit(job)
+            await self._run(self.deps.store.snapshots.make_permanent, name)
         return name
 
     def _has_snapshot_of(self, global_step: int) -> bool:
@@ -314,7 +309,7 @@ class SnapshotCoordinator:
 
     async def _keep(self, effect: fx.KeepSnapshot) -> None:
         settings = self.deps.settings
-        committer = self.deps.committer
+        store = self.deps.store
         name = self._name(effect.global_step)
         keep = settings.keep_snapshots
         assert self._pinned is not None, "begun before it is kept"
@@ -324,13 +319,9 @@ class SnapshotCoordinator:
             return  # `_watch_pin` ends the snapshot
         try:
             if self._positions_at_cut.shards:
-                await committer.snapshot_runner.submit(
-                    partial(committer.store.keep_positions, self._positions_at_cut, name)
-                )
+                await self._run(store.keep_positions, self._positions_at_cut, name)
             if curves := self.curves().until(effect.global_step):
-                await committer.snapshot_runner.submit(
-                    partial(committer.store.keep_curves, curves, name)
-                )
+                await self._run(store.keep_curves, curves, name)
             manifest = Manifest(
                 name=name,
                 run_id=settings.run_id,
@@ -341,9 +332,7 @@ class SnapshotCoordinator:
                 is_permanent=self._is_permanent,
             )
             if self.deps.uploads is None:
-                await committer.snapshot_runner.submit(
-                    lambda: committer.store.snapshots.keep(manifest, keep)
-                )
+                await self._run(store.snapshots.keep, manifest, keep)
             else:
                 await self.deps.uploads.upload(manifest, keep, self._count_copy)
                 await self._drop(name)
@@ -408,13 +397,15 @@ class SnapshotCoordinator:
 
     async def _drop(self, name: SnapshotName, uploads: SnapshotUploads | None = None) -> None:
         """Removes a snapshot from the store, and with ``uploads`` from object storage too."""
-        committer = self.deps.committer
         try:
-            await committer.snapshot_runner.submit(lambda: committer.store.snapshots.drop(name))
+            await self._run(self.deps.store.snapshots.drop, name)
             if uploads is not None:
-                await uploads.drop(name)
+                await uploads.runner.submit(partial(uploads.remote.drop_incomplete, name))
         except DilocoError as error:
             logger.warning("snapshot %s could not be removed yet: %s", name, error.message)
+
+    def _run[*Args, T](self, job: Callable[[*Args], T], *args: *Args) -> asyncio.Future[T]:
+        return self.deps.committer.snapshot_runner.submit(lambda: job(*args))
 
     def _notify(self, global_step: int, *, over: bool) -> None:
         notice = pb.SnapshotNotice(global_step=global_step, over=over)
@@ -425,8 +416,7 @@ def _too_many() -> DilocoError:
     return DilocoError(
         Reason.SNAPSHOT_FAILED,
         f"more than {_MAX_REQUESTS} newer snapshot requests are waiting for the next round; try "
-        "again once "
-        "rounds are committed",
+        "again once rounds are committed",
     )
 
 

@@ -99,18 +99,16 @@ async def _report(engine: Engine, transfer: PendingPush, staging: Awaitable[None
         event = ev.PushStaged(key=key, norm=transfer.norm)
     except DilocoError as error:
         is_refused = error.reason is not Reason.UNAVAILABLE  # A lost shard is not the push's fault.
-        event = ev.PushFailed(
-            key=key, reason=error.reason, message=error.message, refused=is_refused
-        )
+        event = failed(key, error, is_refused=is_refused)
     # If the push was answered meanwhile, its key may already belong to a later push.
     if not transfer.answer.done():
         transfer.report(event)
     return isinstance(event, ev.PushStaged)
 
 
-def failed(key: ev.PushKey, error: DilocoError) -> ev.PushFailed:
-    """Returns the event that refuses a push."""
-    return ev.PushFailed(key=key, reason=error.reason, message=error.message, refused=True)
+def failed(key: ev.PushKey, error: DilocoError, *, is_refused: bool = True) -> ev.PushFailed:
+    """Returns the event that refuses a push, or else drops it."""
+    return ev.PushFailed(key=key, reason=error.reason, message=error.message, refused=is_refused)
 
 
 async def wait_for_room(engine: Engine, transfer: PendingPush) -> None:

@@ -154,6 +154,7 @@ def _relay(site: Site, link: RelayLink) -> pb.RelayStatus:
 
 def _replication(replicas: Replicas) -> pb.ReplicationStatus:
     core = replicas.core
+    lease_s = replicas.leadership.lease_seconds()
     return pb.ReplicationStatus(
         mode=core.mode,
         replicas=[
@@ -169,8 +170,8 @@ def _replication(replicas: Replicas) -> pb.ReplicationStatus:
             for standby_id, standby in sorted(core.standbys.items())
         ],
         unsafe_rounds=core.lag,
-        lease_held=replicas.lease_seconds > 0,
-        lease_seconds=replicas.lease_seconds,
+        lease_held=lease_s > 0,
+        lease_seconds=lease_s,
         by_word=bool(replicas.forced_promotion),
     )
 

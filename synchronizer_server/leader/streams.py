@@ -20,7 +20,6 @@ class ReportStream:
     """An ordered queue of messages to one learner. A learner that does not read is disconnected.
 
     Args:
-        learner_id: the learner.
         incarnation: the incarnation that opened the stream.
 
     Attributes:

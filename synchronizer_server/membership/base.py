@@ -12,7 +12,6 @@ class Member:
     """A learner that is alive, or was recently.
 
     Attributes:
-        learner_id: the learner.
         incarnation: its latest incarnation.
         age_s: seconds since its last heartbeat, by the membership's own clock.
     """

@@ -24,8 +24,6 @@ class RedisAddress:
     Attributes:
         nodes: the server, the Sentinels, or some nodes of the cluster.
         service: the name under which the Sentinels monitor the primary; empty without Sentinel.
-        database: number of the database.
-        is_tls: whether every connection uses TLS.
         username: the ACL user; None for the default user.
         password: the password in the address, if any.
     """

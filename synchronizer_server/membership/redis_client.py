@@ -172,7 +172,6 @@ class RedisClient:
             Sentinel, and otherwise one whenever the primary reports a connected replica.
 
     Attributes:
-        run_id: the run.
         where: the address, without credentials.
         trouble: why the last call failed; empty if it succeeded, None before the first call.
         num_failures: attempts that have failed, including those that were repeated at once.

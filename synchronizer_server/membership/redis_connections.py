@@ -35,7 +35,6 @@ class Connection(redis_asyncio.Connection):
         ip: an IP address of that host.
         tls: None for plaintext.
         login: user and password.
-        database: number of the database.
     """
 
     def __init__(
@@ -85,12 +84,7 @@ class Connection(redis_asyncio.Connection):
 
 
 class Connections:
-    """Opens connections, and keeps idle ones for reuse.
-
-    Args:
-        credentials: returns the current credentials.
-        database: number of the database.
-    """
+    """Opens connections, and keeps idle ones for reuse."""
 
     def __init__(self, credentials: Callable[[], Credentials], database: int) -> None:
         self._credentials = credentials

@@ -152,11 +152,7 @@ RELEASE: Final = _CLAIM + "if mine then redis.call('DEL', KEYS[1]) end return 0"
 
 
 class RedisLease:
-    """A ``LeaseStore`` in Redis. Leases expire by Redis's clock.
-
-    Args:
-        client: the process's shared Redis client.
-    """
+    """A ``LeaseStore`` in Redis. Leases expire by Redis's clock."""
 
     def __init__(self, client: RedisClient) -> None:
         self._client = client

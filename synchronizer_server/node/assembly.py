@@ -2,23 +2,18 @@
 
 import dataclasses
 import logging
-import random
 import secrets
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass, field
-from pathlib import Path
 
-from decoupled_diloco.codecs import MAX_PARTS, check_codecs
+from decoupled_diloco.codecs import check_codecs
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.layout import Layout
 from decoupled_diloco.outer import FragmentState
-from decoupled_diloco.rpc.channel import ChannelOpener, open_channel
 from decoupled_diloco.rpc.claims import Claim
-from decoupled_diloco.security.credentials import PLAINTEXT, Security
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage.run_identity import inherited_tokens, parent_of, uid_of
 from decoupled_diloco.storage.snapshots import SnapshotName
-from decoupled_diloco.telemetry.journal import Journal, Observer
+from decoupled_diloco.telemetry.journal import Journal
 from decoupled_diloco.v1.types_pb2 import RunOrigin
 from decoupled_diloco.values.versions import Version
 from synchronizer_server.core.data.records import WentBack
@@ -29,101 +24,22 @@ from synchronizer_server.core.synchronizer import SynchronizerCore
 from synchronizer_server.fragments.commits import Committer, Persisted, RecordMaker
 from synchronizer_server.fragments.merger import Merger
 from synchronizer_server.fragments.updates import UpdateHistory, without_values
-from synchronizer_server.leader.dependencies import AwakeClock, Dependencies
+from synchronizer_server.leader.dependencies import AwakeClock, Dependencies, Resources
 from synchronizer_server.leader.engine import Engine
-from synchronizer_server.leader.first_layout import RoomCheck
-from synchronizer_server.leader.joining import CapacityCheck, JoinHandler
-from synchronizer_server.leader.snapshot_uploads import SnapshotUploads
+from synchronizer_server.leader.joining import JoinHandler
 from synchronizer_server.membership.base import Membership, MembershipState
 from synchronizer_server.node.branch import with_own_data
 from synchronizer_server.replication.replicas import Replicas
-from synchronizer_server.rpc.refusals import Refusals
-from synchronizer_server.runner import Runner
-from synchronizer_server.shards.group import Shards
+from synchronizer_server.service.switchboard import Leading
 from synchronizer_server.stats.totals import make_record, restored_from
 from synchronizer_server.store.disk import DiskStore
 from synchronizer_server.store.run_layout import layout_from, settings_for
-from synchronizer_server.tape.recording import TapeOptions, TapeSession
+from synchronizer_server.tape.recording import TapeSession
 
 logger = logging.getLogger(__name__)
 
 Loaded = tuple[RoundRecord, dict[int, FragmentState]]
 """The newest record of a store, with the state of every fragment unless shards hold them."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Resources:
-    """The external resources of a synchronizer. Scripted fleets supply their own.
-
-    Attributes:
-        store: durable records.
-        membership: tracks which learners are alive.
-        tensors_runner: runs tensor work.
-        store_runner: runs store operations.
-        snapshot_runner: copies snapshots; by default the store's runner.
-        digest_runner: hashes fragments for watchers; by default the tensors' runner.
-        clock: monotonic seconds.
-        journal_path: file to write events to; None for no file.
-        on_event: called with every journal event.
-        security: how connections to other synchronizers are protected.
-        refusals: counts refused calls.
-        shards: the processes that hold the fragments; None if this one does.
-        max_parts: the most parts in which this process takes one push.
-        scratch: the folder of the copies that are kept for readers; None keeps them in memory.
-        uploads: sends snapshots to object storage; None if they stay on disk.
-        scrub: checks the store's files and repairs them from memory; None if it has no files.
-        num_loaded: counts the fragments and ranges that the store and the shards have loaded.
-        store_hang: describes a job of the store's runner that hangs; empty if none does.
-        tape: how the tape is recorded; None for no tape.
-        record_settings: writes the run's settings into the store. Called once the store has
-            loaded, so that a damaged one is left as it is.
-        on_other_settings: called with the settings of a leader that this standby cannot follow.
-            It may raise to end the server.
-        check_capacity: raises DilocoError if a new run's model does not fit. It may block.
-        has_room: see `first_layout`; None unless the first join may replace the recipe's H and P.
-        check_snapshots: raises DilocoError if a new run cannot use the folder of snapshots.
-        opener: opens the gRPC channels to other synchronizers.
-        rng: draws the term of a forced promotion.
-        collect_garbage: frees what a past term or stream holds in reference cycles. That can be a
-            copy of the model, in too few objects to trigger the garbage collector.
-    """
-
-    store: DiskStore
-    membership: Membership
-    tensors_runner: Runner
-    store_runner: Runner
-    snapshot_runner: Runner | None = None
-    digest_runner: Runner | None = None
-    clock: Callable[[], float]
-    journal_path: Path | None = None
-    on_event: Observer | None = None
-    security: Security = PLAINTEXT
-    refusals: Refusals = field(default_factory=Refusals)
-    shards: Shards | None = None
-    max_parts: int = MAX_PARTS
-    scratch: Path | None = None
-    uploads: SnapshotUploads | None = None
-    scrub: Callable[[], Awaitable[None]] | None = None
-    num_loaded: Callable[[], int] = lambda: 0
-    store_hang: Callable[[], str] = lambda: ""
-    tape: TapeOptions | None = None
-    record_settings: Callable[[], None] = lambda: None
-    on_other_settings: Callable[[RunSettings], None] | None = None
-    check_capacity: CapacityCheck = lambda _layout, _settings: None
-    has_room: RoomCheck | None = None
-    check_snapshots: Callable[[], Awaitable[None]] | None = None
-    opener: ChannelOpener = open_channel
-    rng: random.Random = field(default_factory=random.SystemRandom)
-    collect_garbage: Callable[[], object] = lambda: None
-
-
-@dataclass(slots=True, kw_only=True)
-class Assembled:
-    """An engine, the handler that admits learners to it, and its clock."""
-
-    engine: Engine
-    joins: JoinHandler
-    clock: AwakeClock
 
 
 async def assemble(
@@ -136,7 +52,7 @@ async def assemble(
     replicas: Replicas | None = None,
     before_serving: Callable[[], Awaitable[None]] | None = None,
     load: Callable[[], Loaded | None] | None = None,
-) -> Assembled:
+) -> Leading:
     """Builds the engine for a new term, resuming from the store's newest record.
 
     Args:
@@ -161,30 +77,30 @@ async def assemble(
         loaded, restored = await _resume(loaded, settings, resources, claim)
     claim = claim or _lone_claim(settings, store)
     clock = AwakeClock(resources.clock)
+    num_fragments = 0 if layout is None else layout.num_fragments
+    core = SynchronizerCore(
+        settings, term=claim.term, num_fragments=num_fragments, restored=restored, now=clock()
+    )
     deps = Dependencies(
+        **vars(dataclasses.replace(resources, clock=clock)),
         settings=settings,
-        core=_new_core(settings, layout, claim.term, restored, clock()),
-        membership=resources.membership,
+        core=core,
         committer=_new_committer(settings, resources, claim.term),
-        tensors_runner=resources.tensors_runner,
-        clock=clock,
         journal=Journal(resources.journal_path, observer=resources.on_event),
         max_staged_bytes=max_staged_bytes,
         max_peer_bytes=max_staged_bytes if max_peer_bytes is None else max_peer_bytes,
-        refusals=resources.refusals,
         claim=claim,
         replicas=replicas,
-        shards=resources.shards,
-        max_parts=resources.max_parts,
-        scratch=resources.scratch,
-        uploads=resources.uploads,
-        scrub=resources.scrub,
     )
-    if resources.tape is not None:
-        deps.tape = TapeSession(resources.tape, deps.core.state, restored, resources.store_runner)
+    if deps.tape_options is not None:
+        deps.tape = TapeSession(deps.tape_options, core.state, restored, deps.store_runner)
     engine = Engine(deps, layout)
-    joins = await _begin_serving(engine, resources, loaded, before_serving)
-    return Assembled(engine=engine, joins=joins, clock=clock)
+    await _open_term(engine, loaded)
+    if before_serving is not None:
+        await before_serving()
+    if loaded is not None:
+        await engine.rounds.mark_seeded()  # Redis may have been down when the run was seeded
+    return Leading(engine, _join_handler(engine, loaded))
 
 
 async def _read_run(settings: RunSettings, resources: Resources) -> tuple[Layout, RunSettings]:
@@ -209,44 +125,22 @@ async def _resume(
     return (record, loaded[1]), restored
 
 
-async def _begin_serving(
-    engine: Engine,
-    resources: Resources,
-    loaded: Loaded | None,
-    before_serving: Callable[[], Awaitable[None]] | None,
-) -> JoinHandler:
-    await _open_term(engine, resources, loaded)
-    if before_serving is not None:
-        await before_serving()
-    if loaded is not None:
-        await engine.rounds.mark_seeded()  # Redis may have been down when the run was seeded
-    return _join_handler(engine, resources, loaded)
-
-
-def _join_handler(engine: Engine, resources: Resources, loaded: Loaded | None) -> JoinHandler:
-    store = resources.store
+def _join_handler(engine: Engine, loaded: Loaded | None) -> JoinHandler:
+    deps = engine.deps
     origin = RunOrigin()
-    if (description := store.read_run()) is not None:
-        origin.run_uid = uid_of(engine.deps.settings.run_id, description)
+    if (description := deps.store.read_run()) is not None:
+        origin.run_uid = uid_of(deps.settings.run_id, description)
     if (went_back := _last_restore(loaded)) is not None:
         origin.restored_snapshot = went_back.snapshot
         origin.restored_term = went_back.term
-    if resources.uploads is not None:
-        origin.snapshots_url = str(resources.uploads.remote.url)
+    if deps.uploads is not None:
+        origin.snapshots_url = str(deps.uploads.remote.url)
     if (parent := parent_of(description)) is not None:
         origin.ancestor_uids.extend(parent.uids)
         origin.branch_step = SnapshotName.parse(parent.snapshot).global_step
         origin.branch_tokens = inherited_tokens(description)
     engine.fine_tuning.begin(origin.branch_step)
-    checks = resources.check_capacity, resources.check_snapshots
-    return JoinHandler(
-        engine,
-        store,
-        *checks,
-        origin,
-        parent=parent,
-        has_room=resources.has_room,
-    )
+    return JoinHandler(engine, origin, parent)
 
 
 def _last_restore(loaded: Loaded | None) -> WentBack | None:
@@ -262,15 +156,6 @@ async def _load(
         await _check_not_lost(resources.membership, run_id)
     await resources.store_runner.submit(resources.record_settings)
     return loaded
-
-
-def _new_core(
-    settings: RunSettings, layout: Layout | None, term: int, restored: Restored | None, now: float
-) -> SynchronizerCore:
-    num_fragments = layout.num_fragments if layout is not None else 0
-    return SynchronizerCore(
-        settings, term=term, num_fragments=num_fragments, restored=restored, now=now
-    )
 
 
 def _new_committer(settings: RunSettings, resources: Resources, term: int) -> Committer:
@@ -307,7 +192,8 @@ def _record_maker(engine: Engine, went_back: WentBack | None) -> RecordMaker:
     return make
 
 
-def _begin_term(engine: Engine, store: DiskStore, loaded: Loaded | None) -> None:
+def _begin_term(engine: Engine, loaded: Loaded | None) -> None:
+    store = engine.deps.store
     term = engine.core.state.term
     journal = engine.deps.journal
     if loaded is None:
@@ -321,7 +207,10 @@ def _begin_term(engine: Engine, store: DiskStore, loaded: Loaded | None) -> None
         raise DilocoError(
             Reason.STORE_CORRUPT, "the newest record belongs to another layout; restore a backup"
         )
-    store.begin_term(term, _first_record(record, term))
+    first = dataclasses.replace(
+        record, term=term, fragment=None, contributions=(), dropped=(), rolled_back=""
+    )
+    store.begin_term(term, first)
     went_back = _last_restore(loaded)
     engine.positions.load(went_back.term if went_back else 0)
     engine.curves.load(went_back)
@@ -329,24 +218,22 @@ def _begin_term(engine: Engine, store: DiskStore, loaded: Loaded | None) -> None
     logger.info("resuming at global step %d, term %d", record.global_step, term)
 
 
-async def _open_term(engine: Engine, resources: Resources, loaded: Loaded | None) -> None:
+async def _open_term(engine: Engine, loaded: Loaded | None) -> None:
     """Begins the term in the store, and hands the store's content to the engine."""
-    store = resources.store
-    runner = resources.store_runner
 
     def prepare() -> None:
-        _begin_term(engine, store, loaded)
+        _begin_term(engine, loaded)
         if engine.layout is not None:
             engine.rounds.flattening.estimate(engine.layout, engine.deps.settings)
 
-    await runner.submit(prepare)
-    _start(engine, store, loaded)
+    await engine.deps.store_runner.submit(prepare)
+    _start(engine, loaded)
     await engine.buffers.load()
     engine.positions.save_soon()
     engine.curves.save_soon()
 
 
-def _start(engine: Engine, store: DiskStore, loaded: Loaded | None) -> None:
+def _start(engine: Engine, loaded: Loaded | None) -> None:
     """Initializes the fragments, the update history and replication from the loaded state."""
     deps = engine.deps
     deps.committer.make_record = _record_maker(engine, _last_restore(loaded))
@@ -356,19 +243,12 @@ def _start(engine: Engine, store: DiskStore, loaded: Loaded | None) -> None:
     deps.committer.begin(Merger(engine.layout, deps.settings, deps.claim.term))
     held = [without_values(x) if deps.shards else states[p] for p, x in enumerate(record.versions)]
     deps.committer.updates.start(record.versions, held)
-    deps.committer.cut = cut = store.cut()
-    description = store.read_run()
+    deps.committer.cut = cut = deps.store.cut()
+    description = deps.store.read_run()
     assert description is not None, "a record belongs to a run"
     if deps.replicas is not None:
         deps.replicas.start(description, Persisted(cut=cut, fragments=states))
     engine.fragments.begin(description, engine.layout)
-
-
-def _first_record(record: RoundRecord, term: int) -> RoundRecord:
-    """Returns the first record of a term: the newest record, relabelled with that term."""
-    return dataclasses.replace(
-        record, term=term, fragment=None, contributions=(), dropped=(), rolled_back=""
-    )
 
 
 async def _check_not_lost(membership: Membership, run_id: str) -> None:

@@ -71,7 +71,7 @@ def branch_stores(
         snapshots: its own folder or URL of snapshots; by default the folder in the store.
         source: the parent's folder or URL of snapshots.
         choice: see `restore.choose`.
-        skip_data: see `restore.restore_snapshot`.
+        skip_data: see `restore.restore_store`.
         salt: random text for the uid, if no other call prepares a store of this branch.
 
     Raises:

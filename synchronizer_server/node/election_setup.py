@@ -1,38 +1,14 @@
 """Sets up leader election for a synchronizer that has peers."""
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field
 
 from decoupled_diloco.rpc.claims import Claim
-from synchronizer_server.election.leadership import Candidate, Leadership
+from synchronizer_server.election.leadership import Candidate, Election, Leadership
 from synchronizer_server.election.peers import PeerClient
+from synchronizer_server.leader.dependencies import Resources
 from synchronizer_server.membership.lease_base import LeaseStore
-from synchronizer_server.node.assembly import Resources
 from synchronizer_server.runner import Runner
 from synchronizer_server.store.identity import StoreIdentity
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Election:
-    """The election and replication resources of a synchronizer that has peers.
-
-    Attributes:
-        leadership: drives this process's side of the election.
-        lease_store: holds the leader lease.
-        identity: identity of this process's store.
-        key: signs messages between the run's synchronizers.
-        address: the address that this process advertises.
-        peers: addresses of the other synchronizers.
-        runner: encodes tensors for standbys.
-    """
-
-    leadership: Leadership
-    lease_store: LeaseStore
-    identity: StoreIdentity
-    address: str
-    peers: Sequence[str]
-    runner: Runner
-    key: bytes = field(repr=False)
 
 
 def new_election(
@@ -44,7 +20,7 @@ def new_election(
     resources: Resources,
     runner: Runner,
 ) -> Election:
-    """Connects a candidate to the lease store and its peers; `Election` explains the arguments."""
+    """Connects a candidate to the lease store and its peers."""
 
     def on_claim(claim: Claim, address: str) -> bool:
         return leadership.on_claim(claim, address)
@@ -73,12 +49,4 @@ def new_election(
         ),
         rng=resources.rng,
     )
-    return Election(
-        leadership=leadership,
-        lease_store=lease_store,
-        identity=identity,
-        key=candidate.key,
-        address=candidate.address,
-        peers=peers,
-        runner=runner,
-    )
+    return Election(leadership, identity, runner)

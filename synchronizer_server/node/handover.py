@@ -8,8 +8,8 @@ from typing import Final
 from decoupled_diloco.errors import DilocoError
 from decoupled_diloco.telemetry.logs import ChangeLogger
 from synchronizer_server.core.handover import Relief, StallDetector
+from synchronizer_server.election.leadership import Election
 from synchronizer_server.leader.engine import Engine
-from synchronizer_server.node.election_setup import Election
 from synchronizer_server.runner import Runner
 
 logger = logging.getLogger(__name__)
@@ -70,8 +70,6 @@ class Offers:
     """Answers a stalled leader's question of whether this standby can lead.
 
     Args:
-        election: this process's election resources.
-        store_runner: runs the store's jobs.
         clock: monotonic seconds.
 
     Attributes:

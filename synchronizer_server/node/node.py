@@ -23,24 +23,22 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, reach
 from decoupled_diloco.rpc.channel import parse_address
 from decoupled_diloco.rpc.claims import Claim
-from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1.replication_pb2 import ReplicaState
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.election import NO_RECORD, Role
-from synchronizer_server.election.leadership import STOPPING, Leadership
+from synchronizer_server.election.leadership import STOPPING, Election, Leadership
+from synchronizer_server.leader.dependencies import Resources
 from synchronizer_server.leader.engine import Engine
 from synchronizer_server.leader.fragments import Fragments
 from synchronizer_server.leader.health.verdict import leader_write_limit_s
 from synchronizer_server.leader.heartbeats import run_heartbeats
-from synchronizer_server.node.assembly import Assembled, Resources, assemble
-from synchronizer_server.node.election_setup import Election
+from synchronizer_server.node.assembly import assemble
 from synchronizer_server.node.handover import wait_for_relief
 from synchronizer_server.node.promotion import PromotionHandler
 from synchronizer_server.node.standby import StandbyCopy
 from synchronizer_server.replication.replicas import Replicas
-from synchronizer_server.rpc.refusals import Refusals
-from synchronizer_server.service.switchboard import Switchboard
+from synchronizer_server.service.switchboard import Leading, Switchboard
 from synchronizer_server.settings import ServerSettings
 from synchronizer_server.store.cut import Cut
 from synchronizer_server.tasks import cancel, first_of, shield
@@ -55,8 +53,6 @@ class Node:
 
     Args:
         run: settings of the run.
-        settings: settings of this process.
-        resources: store, membership, runners and clock.
         board: routes RPCs to the services of the current role.
         election: None for a synchronizer without peers.
     """
@@ -71,9 +67,9 @@ class Node:
     ) -> None:
         self._run = run
         self._settings = settings
-        self._resources = resources
-        self._board = board
-        self._election = election
+        self.resources = resources
+        self.board = board
+        self.election = election
         self._copy: StandbyCopy | None = None
         self._promotion: PromotionHandler | None = None
         if election is not None:
@@ -84,25 +80,15 @@ class Node:
             board.promote = self._promotion.promote
             board.on_claim = election.leadership.on_claim
             board.on_waiting_learner = self._copy.offers.on_call
-            board.key = election.key
+            board.key = election.leadership.candidate.key
         else:
             board.not_leading = self._starting
             board.follower_status = self._refuse_status
         self._serve: Callable[[], Awaitable[None]]
-        self.assembled: Assembled | None = None
+        self.assembled: Leading | None = None
         self._ended: Engine | None = None  # keeps the last term's states for a repair
         self.ended_at = 0
         self.finished = False
-
-    @property
-    def refusals(self) -> Refusals:
-        """Counts of refused calls, across all roles."""
-        return self._resources.refusals
-
-    @property
-    def security(self) -> Security:
-        """How connections of this process are protected."""
-        return self._resources.security
 
     def why_not_ready(self) -> str:
         """Returns why this process can neither serve the run nor take over; empty if it can."""
@@ -114,15 +100,11 @@ class Node:
         """Returns the store's newest cut while it is in sync with a leader; otherwise None."""
         if self._copy is None or self.assembled is not None or self._copy.why_not_ready:
             return None
-        return None if self._copy.position == NO_RECORD else self._resources.store.cut()
+        return None if self._copy.position == NO_RECORD else self.resources.store.cut()
 
     def leader_page_port(self) -> int:
         """Returns the port of another synchronizer's status page, if that one leads; else 0."""
         return 0 if self._copy is None else self._copy.leader_page_port
-
-    def store_hang(self) -> str:
-        """Describes a job of the store that hangs; empty if none does."""
-        return self._resources.store_hang()
 
     def write_limit_s(self) -> float:
         """Returns how long the store's current jobs may take; no limit applies to loading a run."""
@@ -149,7 +131,7 @@ class Node:
             DilocoError: if the process cannot continue.
         """
         self._serve = serve
-        if (election := self._election) is not None:
+        if (election := self.election) is not None:
             await serve()
         if prepare is not None:
             await first_of(prepare(), stopping.wait())
@@ -176,9 +158,9 @@ class Node:
 
         This is the last chance to repair it, because the standby role loads it from disk again.
         """
-        if self._ended is not None and self._resources.scrub is not None:
-            self._board.follow()
-            await self._resources.scrub()
+        if self._ended is not None and self.resources.scrub is not None:
+            self.board.follow()
+            await self.resources.scrub()
         self._ended = None
 
     # -- following -------------------------------------------------------------------------------
@@ -187,7 +169,7 @@ class Node:
         """Replicates the leader's rounds until this process is elected or stopped."""
         assert self._copy is not None, "an election has standbys"
         assert self._promotion is not None, "an election has a promotion handler"
-        self._board.follow()
+        self.board.follow()
         self._promotion.on_following()
         leading = election.leadership.until(Role.LEADING)
         await first_of(leading, stopping.wait(), self._copy.run())
@@ -205,7 +187,7 @@ class Node:
             if election is None or claim is None:
                 raise
             logger.error("cannot lead: %s", error)
-            await _cannot_begin(election.leadership, claim.term, error)
+            await _cannot_begin(election.leadership, claim.term, error, self.resources.clock())
             if self._promotion is not None:
                 self._promotion.on_term_failed(claim.term, error)
             # A stopping process must exit before it can acquire the lease again.
@@ -217,7 +199,7 @@ class Node:
             reach(FaultPoint.MID_TAKEOVER)
         engine = assembled.engine
         self.assembled = assembled
-        self._board.lead(engine, assembled.joins)
+        self.board.lead(assembled)
         if self._promotion is not None:
             self._promotion.on_serving(engine)
         if election is None:
@@ -243,14 +225,14 @@ class Node:
     async def _hand_over_if_stalled(self, engine: Engine, election: Election) -> None:
         """Gives the term up once it makes no progress and a standby offers to lead."""
         assert self._copy is not None, "an election has standbys"
-        clock = self._resources.clock
+        clock = self.resources.clock
         why = await wait_for_relief(engine, election, self._copy.offers.relief, clock)
         election.leadership.core.defer_to_peers(why, clock())
         await shield(election.leadership.give_up(why))
 
     async def _begin(
         self, claim: Claim | None, election: Election | None, stopping: asyncio.Event
-    ) -> Assembled:
+    ) -> Leading:
         replicas = None if election is None else self._replicas(election)
 
         async def before_serving() -> None:
@@ -263,7 +245,7 @@ class Node:
 
         assembled = await assemble(
             self._run,
-            self._resources,
+            self.resources,
             max_staged_bytes=self._settings.max_staged_mb << 20,
             max_peer_bytes=self._settings.max_peer_mb << 20,
             claim=claim,
@@ -273,10 +255,7 @@ class Node:
         )
         engine = assembled.engine
         deps = engine.deps
-        deps.store_hang = self._resources.store_hang
-        if election is not None and deps.replicas is not None:
-            deps.on_claim = election.leadership.on_claim
-            deps.addresses = (election.address, *election.peers)
+        if deps.replicas is not None:
             deps.replicas.barrier.on_hold = lambda reason, detail: engine.handle(
                 ev.RoundHeld(reason=reason, detail=detail)
             )
@@ -292,27 +271,23 @@ class Node:
             engine.spawn(deps.tape.run(engine.send_to))
         engine.fragments.start()
         engine.snapshots.start()
-        engine.spawn(assembled.clock.run(engine.log_pause))
+        engine.spawn(deps.clock.run(engine.log_pause))
         engine.spawn(engine.run_timer())
-        engine.spawn(run_heartbeats(engine, self._resources.membership))
+        engine.spawn(run_heartbeats(engine, self.resources.membership))
         return assembled
 
     def _replicas(self, election: Election) -> Replicas:
         return Replicas(
             self._run,
-            leadership=election.leadership,
-            lease_store=election.lease_store,
-            key=election.key,
-            identity=election.identity,
-            store_runner=self._resources.store_runner,
-            runner=election.runner,
-            clock=self._resources.clock,
-            refusals=self._resources.refusals,
-            shard_addresses=self._resources.shards.addresses if self._resources.shards else (),
+            election,
+            store_runner=self.resources.store_runner,
+            clock=self.resources.clock,
+            refusals=self.resources.refusals,
+            shard_addresses=self.resources.shards.addresses if self.resources.shards else (),
             drops_slow=self._settings.slow_standby == "drop",
         )
 
-    async def _end(self, assembled: Assembled, election: Election | None) -> None:
+    async def _end(self, assembled: Leading, election: Election | None) -> None:
         """Finishes the rounds in flight if this process still leads, then closes all streams."""
         engine = assembled.engine
         leads = election is None or election.leadership.core.role is Role.LEADING
@@ -340,11 +315,11 @@ class Node:
 
     def not_leading(self) -> DilocoError:
         """Returns the NOT_LEADING error, with the known leader and the addresses to try."""
-        assert self._election is not None, "a synchronizer without peers never follows"
-        leadership = self._election.leadership
+        assert self.election is not None, "a synchronizer without peers never follows"
+        leadership = self.election.leadership
         claim = leadership.highest_claim
         address = leadership.leader_address()
-        addresses = list(dict.fromkeys(x for x in (address, *self._election.peers) if x))
+        addresses = list(dict.fromkeys(x for x in (address, *leadership.peers) if x))
         known = claim.text if claim else "no leader is known"
         return DilocoError(
             Reason.NOT_LEADING,
@@ -353,14 +328,14 @@ class Node:
             term=claim.term if claim else 0,
             leader_id=claim.leader_id if claim else "",
             addresses=",".join(addresses),
-            num_loaded=self._resources.num_loaded(),
+            num_loaded=self.resources.num_loaded(),
         )
 
     def _starting(self) -> DilocoError:
         return DilocoError(
             Reason.STARTING,
             "the synchronizer is loading its store; try again",
-            num_loaded=self._resources.num_loaded(),
+            num_loaded=self.resources.num_loaded(),
         )
 
     def _refuse_status(self) -> NoReturn:
@@ -375,11 +350,11 @@ async def _step_down_for(fragments: Fragments, leadership: Leadership) -> None:
     await shield(leadership.give_up(why))
 
 
-async def _cannot_begin(leadership: Leadership, term: int, error: DilocoError) -> None:
+async def _cannot_begin(leadership: Leadership, term: int, error: DilocoError, now: float) -> None:
     """Gives up a term that could not begin, since another synchronizer may have all rounds."""
     is_lost = error.reason is Reason.STORE_LOST
     leadership.core.on_replica_changed(may_lead=not is_lost)  # until a leader has filled the store
     if not leadership.core.leads(term):
         return  # the term is already over, and this process may have won a later one
-    leadership.cannot_begin(f"{error.reason}: {error.message}")
+    leadership.core.defer_to_peers(f"{error.reason}: {error.message}", now)
     await leadership.give_up(error.message)

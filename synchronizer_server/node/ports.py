@@ -63,15 +63,11 @@ class Ports:
     """Binds the ports. Add services to ``server`` before calling `start`.
 
     Args:
-        settings: settings of this process.
         run: determines the number of concurrent calls to allow.
-        security: how connections are protected.
-        refusals: counts refused calls.
         is_shard: whether the process is a shard, which has access rules of its own.
 
     Attributes:
         server: the main server, behind authentication and per-peer limits.
-        port: its port.
         authority: the service that knows the revoked codes.
 
     Raises:

@@ -207,31 +207,6 @@ def choose(manifests: Sequence[Manifest], choice: str, line: int | None = None) 
     return found[-1]
 
 
-def restore_snapshot(
-    store: DiskStore, choice: str, *, term: int = 0, skip_data: str | None = None
-) -> RestoreResult:
-    """Makes a snapshot the state of the run, from which the synchronizer next starts.
-
-    If a run has several stores, restore all of them with the same term. A store that was left out
-    could otherwise be elected and continue from the discarded rounds. `restore_stores` does that,
-    and also marks the discarded snapshots in their folder.
-
-    Args:
-        store: a store of the run that no synchronizer is using.
-        choice: see ``choose``.
-        term: lower bound for the new term.
-        skip_data: how much data after the snapshot is not trained on: ``discarded`` for the data of
-            the discarded rounds, or with data leases a number of samples.
-
-    Raises:
-        UsageError: CONFIG_INVALID or CONFIG_CONFLICT if the data cannot be skipped as asked.
-        DilocoError: an error of ``choose`` or of the store. Nothing has changed in that case.
-    """
-    manifest, term = _plan(store.snapshots.complete(), choice, max(term - 1, store.highest_term()))
-    newest = _newest_in(store, manifest)
-    return _restore(store, manifest, term, skip_data, newest, own=newest.cut)
-
-
 def _plan(manifests: Sequence[Manifest], choice: str, highest_term: int) -> tuple[Manifest, int]:
     """Returns the snapshot to restore and the new term, given the stores' highest term.
 
@@ -341,7 +316,20 @@ def _rescue(store: DiskStore, cut: Cut) -> None:
 def restore_store(
     path: Path, run_id: str, snapshots: Path | Url | None, choice: str, skip_data: str | None = None
 ) -> RestoreResult:
-    """Like `restore_snapshot`, for a store on disk, which may be empty, and snapshots anywhere."""
+    """Makes a snapshot the state of the run, from which the synchronizer next starts.
+
+    Args:
+        path: a store that no synchronizer is using. It may be empty.
+        run_id: the run.
+        snapshots: the folder or URL of the snapshots; None for the folder in the store.
+        choice: see `choose`.
+        skip_data: how much data after the snapshot is not trained on: ``discarded`` for the data of
+            the discarded rounds, or with data leases a number of samples.
+
+    Raises:
+        UsageError: CONFIG_INVALID or CONFIG_CONFLICT if the data cannot be skipped as asked.
+        DilocoError: an error of `choose` or of the store. Nothing has changed in that case.
+    """
     return restore_stores([path], run_id, snapshots, choice, skip_data)
 
 
@@ -363,7 +351,7 @@ def restore_among_peers(
         None if a peer has restored it.
 
     Raises:
-        DilocoError: as `restore_snapshot`; SNAPSHOT_NOT_FOUND if no peer does so in time.
+        DilocoError: as `restore_store`; SNAPSHOT_NOT_FOUND if no peer does so in time.
     """
     is_here = any(x.name == name for x in complete_snapshots(path / SNAPSHOTS))
     deadline = time.monotonic() + _PEER_WAIT_S
@@ -395,7 +383,8 @@ def restore_stores(
 ) -> RestoreResult:
     """Restores several stores of a run alike; returns the result of the most advanced one.
 
-    With ``is_forced``, that one is promoted, and so displaces stores that were not restored.
+    A store that is left out could be elected and continue from the discarded rounds. With
+    ``is_forced``, the most advanced one is promoted, and so displaces such stores.
     """
     paths = sorted(paths, key=lambda path: StorePaths(path, 0).newest(), reverse=True)
     staging = paths[0] / STAGING

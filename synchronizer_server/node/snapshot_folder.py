@@ -32,7 +32,6 @@ class SnapshotFolder:
     Args:
         location: the folder or URL; None for the folder within the store.
         store: directory of the store.
-        run_id: the run.
         runner: reads the folder, and runs nothing that a round waits for.
     """
 

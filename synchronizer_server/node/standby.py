@@ -29,9 +29,10 @@ from synchronizer_server.core.election import NO_RECORD, Role
 from synchronizer_server.core.forks import with_term_end
 from synchronizer_server.core.health.verdict import PATIENCE_S, Verdict, judge_standby
 from synchronizer_server.core.health.writes import write_limit_s
+from synchronizer_server.election.leadership import Election
+from synchronizer_server.leader.dependencies import Resources
 from synchronizer_server.leader.health.verdict import health_to
-from synchronizer_server.node.assembly import Loaded, Resources
-from synchronizer_server.node.election_setup import Election
+from synchronizer_server.node.assembly import Loaded
 from synchronizer_server.node.handover import Offers
 from synchronizer_server.replication.follower import Follower
 from synchronizer_server.replication.fragments import ShardedStandbyFragments, StandbyFragments
@@ -47,8 +48,6 @@ class StandbyCopy:
 
     Args:
         run: settings of the run.
-        resources: store, membership, runners and clock.
-        election: this process's election resources.
 
     Attributes:
         offers: decides whether to offer to replace a stalled leader.
@@ -171,8 +170,8 @@ class StandbyCopy:
             self._run,
             standby_id=self._election.identity.store_id,
             heard=self._election.leadership.on_claim,
-            key=self._election.key,
-            address=self._election.address,
+            key=self._election.leadership.candidate.key,
+            address=self._election.leadership.candidate.address,
             security=self._resources.security,
             on_change=self._changed,
             on_notice=self.offers.on_notice,

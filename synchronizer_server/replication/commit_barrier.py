@@ -3,14 +3,17 @@
 import asyncio
 import contextlib
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
+from functools import partial
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.reachability import is_set_within
 from synchronizer_server.core import replication
 from synchronizer_server.core.replication import ReplicationCore
-from synchronizer_server.election.leadership import Leadership
-from synchronizer_server.membership.lease_base import LeaseStore, LeaseView
+from synchronizer_server.election.leadership import Election
+from synchronizer_server.membership.lease_base import LeaseView
+from synchronizer_server.runner import Runner
+from synchronizer_server.store.identity import Copies
 
 logger = logging.getLogger(__name__)
 
@@ -20,11 +23,10 @@ class CommitBarrier:
 
     Args:
         core: decides when a round may be published.
-        leadership: reports whether the leader lease is held.
-        lease_store: stores the in-sync set.
+        election: this process has won it. Its lease store keeps the in-sync set.
+        store_runner: writes to this process's store.
         clock: monotonic seconds.
         notify: notifies a standby whether it is in sync.
-        keep_copies: durably records which stores have every round that this term has published.
 
     Attributes:
         on_hold: called with the reason and detail of a hold, and with empty strings when it ends.
@@ -34,20 +36,18 @@ class CommitBarrier:
     def __init__(
         self,
         core: ReplicationCore,
-        *,
-        leadership: Leadership,
-        lease_store: LeaseStore,
+        election: Election,
+        store_runner: Runner,
         clock: Callable[[], float],
         notify: Callable[[str, bool], None],
-        keep_copies: Callable[[frozenset[str]], Awaitable[None]],
     ) -> None:
         self.core = core
-        self._leadership = leadership
+        self._leadership = leadership = election.leadership
         self._claim = leadership.claim()
-        self._lease_store = lease_store
+        self._identity = election.identity
         self._clock = clock
         self._notify = notify
-        self._keep_copies = keep_copies
+        self._store_runner = store_runner
         self.on_hold: Callable[[str, str], object] = lambda *_: None
         self.is_ending: Callable[[], bool] = lambda: False
         self._changed = asyncio.Event()
@@ -63,7 +63,7 @@ class CommitBarrier:
         Raises:
             DilocoError: NOT_LEADING if the leader lease is lost first.
         """
-        self._do(self.core.begin(lease_held=self._held(), now=self._clock()))
+        self._tell(self.core.begin)
         try:
             while not self.core.begun:
                 await self._pass()
@@ -98,7 +98,7 @@ class CommitBarrier:
 
     async def _pass(self) -> None:
         """Advances the core, then waits for a change or for the next deadline."""
-        self._advance()
+        self._tell(self.core.advance)
         await is_set_within(self._changed, self._delay_s())
 
     def _cancel_writes(self) -> None:
@@ -116,41 +116,42 @@ class CommitBarrier:
         assert self._released is None, "rounds commit one after the other"
         future: asyncio.Future[replication.Release] = asyncio.get_running_loop().create_future()
         self._released = future
-        self._do(self.core.on_persisted(global_step, lease_held=self._held(), now=self._clock()))
+        self._tell(self.core.on_persisted, global_step)
         try:
             with contextlib.suppress(DilocoError):  # Only a store that leaves must be recorded.
-                await self._keep_copies(self.core.copies)
+                await self._keep_copies()
             release = await future
         finally:
             self._released = None
         while True:
             try:
-                await self._keep_copies(self.core.copies)
+                await self._keep_copies()
             except DilocoError as error:
                 logger.warning("global step %d waits for the store: %s", global_step, error.message)
                 await asyncio.sleep(self.core.ack_timeout_s)
             else:
                 return release
 
+    async def _keep_copies(self) -> None:
+        """Lets a later survey tell that a round which the in-sync stores lack was not published."""
+        copies = Copies(self._claim.term, self.core.copies)
+        if copies.store_ids != self._identity.copies.of_term(copies.term):
+            await self._store_runner.submit(lambda: self._identity.set_copies(copies))
+
     def impaired(self, cause: str, *, is_impaired: bool) -> None:
         """See `ReplicationCore.on_impaired`."""
-        held = self._held()
-        now = self._clock()
-        self._do(self.core.on_impaired(cause, is_impaired=is_impaired, lease_held=held, now=now))
+        self._tell(partial(self.core.on_impaired, cause, is_impaired=is_impaired))
 
     # -- from the replication streams ------------------------------------------------------------
 
     def connected(self, standby_id: str) -> None:
         """Records that a standby's stream opened."""
-        self._do(self.core.on_connected(standby_id, lease_held=self._held(), now=self._clock()))
+        self._tell(self.core.on_connected, standby_id)
 
     def acked(self, standby_id: str, term: int, global_step: int) -> None:
         """Records that a standby has persisted up to a round. Acks of other terms are ignored."""
         if term == self._claim.term:
-            held = self._held()
-            self._do(
-                self.core.on_acked(standby_id, global_step, lease_held=held, now=self._clock())
-            )
+            self._tell(self.core.on_acked, standby_id, global_step)
 
     def progressed(self, standby_id: str, received_bytes: int) -> None:
         """Records that a standby is still receiving or persisting a record."""
@@ -164,25 +165,23 @@ class CommitBarrier:
         """Records that a standby's stream ended."""
         level = logging.INFO if self.is_ending() else logging.WARNING
         logger.log(level, "standby %s has disconnected", standby_id)
-        self._do(self.core.on_lost(standby_id, lease_held=self._held(), now=self._clock()))
+        self._tell(self.core.on_lost, standby_id)
 
     # -- effects ---------------------------------------------------------------------------------
 
     def _on_lease(self, view: LeaseView | None) -> None:
         if view is not None:
             self.core.on_stored_in_sync(view.in_sync)
-        self._advance()
+        self._tell(self.core.advance)
 
     def _held(self) -> bool:
         """Whether this process may publish: it holds the leader lease or was promoted by force."""
         self.core.is_forced = self._leadership.core.is_forced
-        return self._leadership.may_publish()
+        return self._leadership.core.may_publish(self._clock())
 
-    def _advance(self) -> None:
-        self._do(self.core.advance(lease_held=self._held(), now=self._clock()))
-
-    def _do(self, effects: list[replication.Effect]) -> None:
-        for effect in effects:
+    def _tell(self, event: Callable[..., list[replication.Effect]], *args: object) -> None:
+        """Gives the core an event, with the lease's state and the time, and obeys its effects."""
+        for effect in event(*args, lease_held=self._held(), now=self._clock()):
             match effect:
                 case replication.WriteInSync():
                     task = asyncio.get_running_loop().create_task(self._write(effect))
@@ -203,12 +202,10 @@ class CommitBarrier:
     async def _write(self, effect: replication.WriteInSync) -> None:
         answer: bool | None
         try:
-            answer = await self._lease_store.set_in_sync(
+            answer = await self._leadership.lease_store.set_in_sync(
                 self._claim, effect.standby_ids, revision=effect.revision
             )
         except DilocoError as error:
             logger.debug("could not write the in-sync set to Redis: %s", error.message)
             answer = None
-        held = self._held()
-        now = self._clock()
-        self._do(self.core.on_written(effect.standby_ids, answer, lease_held=held, now=now))
+        self._tell(self.core.on_written, effect.standby_ids, answer)

@@ -115,11 +115,9 @@ class Follower:
         address: the address that this process advertises.
         heard: records the leader's claim; returns whether it is valid for this run.
         key: both sides of a stream prove that they hold it.
-        security: how connections are protected.
         on_change: called after any of the attributes has changed.
         on_notice: called with `Stall.num_callers_needed` from each notice, or None if the leader is
             not stalled or is gone; returns whether this standby offers to lead.
-        opener: opens the gRPC channel to the leader.
         fragments: holds the fragments; by default the store does.
 
     Attributes:

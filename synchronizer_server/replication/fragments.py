@@ -80,7 +80,6 @@ class ShardedStandbyFragments(StandbyFragments):
 
     Args:
         shards: the standby's own shards.
-        settings: settings of the run.
         on_problem: called with the reason why the shards cannot serve that record; empty if they
             can. The first call comes at once, because they are not connected yet.
     """

@@ -199,12 +199,10 @@ class ReplicationLeader:
 
     Args:
         claim: our claim of leadership, signed.
-        settings: settings of the run.
         events: receives the streams' events, and never blocks.
         heard: records a claim that a standby relays; returns whether it is valid for this run.
         key: both sides of a stream prove that they hold it.
         runner: encodes tensors. It is separate from the store's, so that commits do not wait.
-        refusals: records refused calls.
         shard_addresses: the leader's shards, if it has any.
 
     Attributes:
@@ -257,8 +255,7 @@ class ReplicationLeader:
     def describe(self, description: RunDescription) -> None:
         """Sets the run's description. Call it before the first `send`."""
         self._description = description
-        for outbox in self._outboxes.values():
-            outbox.wake()
+        self._wake()
 
     def send(self, persisted: Persisted) -> None:
         """Queues a record for every standby; never waits. The first record has all fragments."""
@@ -284,18 +281,19 @@ class ReplicationLeader:
     def send_buffers(self, buffers: BufferSet) -> None:
         """Queues the newest buffers for every standby; never waits."""
         self._buffers = buffers
-        for outbox in self._outboxes.values():
-            outbox.wake()
+        self._wake()
 
     def send_positions(self, positions: Positions) -> None:
         """Queues the newest data positions for every standby; never waits."""
         self._positions = positions
-        for outbox in self._outboxes.values():
-            outbox.wake()
+        self._wake()
 
     def send_curves(self, curves: Curves) -> None:
         """Queues the newest curves for every standby; never waits."""
         self._curves = curves
+        self._wake()
+
+    def _wake(self) -> None:
         for outbox in self._outboxes.values():
             outbox.wake()
 

@@ -44,7 +44,6 @@ class Outbox:
     newest record with every fragment that differs from what the standby was sent.
 
     Args:
-        standby_id: the standby's id.
         held: version that the standby holds of each fragment.
         behind: whether it begins with the newest cut.
 

@@ -6,15 +6,13 @@ from collections.abc import Callable, Sequence
 from decoupled_diloco.settings import RunSettings
 from synchronizer_server.core.handover import Stall
 from synchronizer_server.core.replication import ReplicationCore
-from synchronizer_server.election.leadership import Leadership
+from synchronizer_server.election.leadership import Election
 from synchronizer_server.fragments.commits import Persisted
-from synchronizer_server.membership.lease_base import LeaseStore
 from synchronizer_server.replication.commit_barrier import CommitBarrier
 from synchronizer_server.replication.leader import ReplicationLeader
 from synchronizer_server.rpc.refusals import Refusals
 from synchronizer_server.runner import Runner
 from synchronizer_server.store.base import RunDescription
-from synchronizer_server.store.identity import Copies, StoreIdentity
 
 _NOTICES_PER_TIMEOUT = 4
 
@@ -23,15 +21,9 @@ class Replicas:
     """Replication of one term.
 
     Args:
-        settings: settings of the run.
-        leadership: the election, which this process has won.
-        lease_store: stores the in-sync set.
-        key: the run's key, which standbys must hold.
-        identity: of our own store.
-        store_runner: writes to that store.
-        runner: encodes tensors.
+        election: this process has won it.
+        store_runner: writes to our own store.
         clock: monotonic seconds.
-        refusals: records refused calls.
         shard_addresses: the leader's shards, if it has any.
         drops_slow: whether a standby that slows the rounds leaves the in-sync set.
     """
@@ -39,46 +31,33 @@ class Replicas:
     def __init__(
         self,
         settings: RunSettings,
+        election: Election,
         *,
-        leadership: Leadership,
-        lease_store: LeaseStore,
-        key: bytes,
-        identity: StoreIdentity,
         store_runner: Runner,
-        runner: Runner,
         clock: Callable[[], float],
         refusals: Refusals,
         shard_addresses: Sequence[str] = (),
         drops_slow: bool = False,
     ) -> None:
         self._settings = settings
-        self._leadership = leadership
-        self._term = leadership.claim().term
-        self._identity = identity
-        self._store_runner = store_runner
+        self.election = election
+        self.leadership = leadership = election.leadership
         self.core = ReplicationCore(
             mode=settings.replication,
-            store_id=identity.store_id,
+            store_id=election.identity.store_id,
             ack_timeout_s=settings.lease_timeout_s,
             drops_slow=drops_slow,
             position=-1,
             published=-1,
         )
-        self.barrier = CommitBarrier(
-            self.core,
-            leadership=leadership,
-            lease_store=lease_store,
-            clock=clock,
-            notify=self._notify,
-            keep_copies=self._keep_copies,
-        )
+        self.barrier = CommitBarrier(self.core, election, store_runner, clock, self._notify)
         self.leader = ReplicationLeader(
             leadership.claim(),
             settings,
             events=self.barrier,
             heard=leadership.on_claim,
-            key=key,
-            runner=runner,
+            key=leadership.candidate.key,
+            runner=election.runner,
             refusals=refusals,
             shard_addresses=shard_addresses,
         )
@@ -86,7 +65,7 @@ class Replicas:
     @property
     def can_hand_over(self) -> bool:
         """Whether a standby would be elected if this leader stepped down, which needs Redis."""
-        return self.core.has_successor and self._leadership.holds()
+        return self.core.has_successor and self.leadership.holds()
 
     def start(self, description: RunDescription, first: Persisted) -> None:
         """Initializes from the first record of the term, with all its fragments."""
@@ -109,12 +88,6 @@ class Replicas:
         release = await self.barrier.released(persisted.record.global_step)
         return release.acked
 
-    async def _keep_copies(self, store_ids: frozenset[str]) -> None:
-        """Lets a later survey tell that a round which these stores lack was never published."""
-        if store_ids != self._identity.copies.of_term(self._term):
-            copies = Copies(self._term, store_ids)
-            await self._store_runner.submit(lambda: self._identity.set_copies(copies))
-
     async def run(self) -> None:
         """Runs the commit barrier and sends periodic notices to standbys, until cancelled."""
         barrier = asyncio.ensure_future(self.barrier.run())
@@ -127,21 +100,12 @@ class Replicas:
             barrier.cancel()
 
     @property
-    def lease_seconds(self) -> float:
-        """The remaining time of the leader lease, seconds."""
-        return self._leadership.lease_seconds()
-
-    @property
-    def lease_store_answers(self) -> bool:
-        """False while the lease store does not answer."""
-        return self._leadership.lease_store_answers
-
-    @property
     def forced_promotion(self) -> str:
         """Describes an unconfirmed forced promotion; empty if this process leads by the lease."""
-        if not self._leadership.core.is_forced:
+        if not self.leadership.core.is_forced:
             return ""
-        waits = "has not confirmed it yet" if self.lease_store_answers else "does not answer"
+        answers = self.leadership.lease_store_answers
+        waits = "has not confirmed it yet" if answers else "does not answer"
         return f"leading by forced promotion; Redis {waits}"
 
     def announce(self, stall: Stall | None) -> None:

@@ -82,7 +82,6 @@ class Transfer:
     """A record, and the fragments that came with it.
 
     Attributes:
-        record: the record.
         fragments: states of some or all of its fragments, at the record's versions.
         entries: the log entry of each fragment that came as exactly one.
     """

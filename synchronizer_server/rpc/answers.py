@@ -45,23 +45,6 @@ def _drop_tracebacks(error: BaseException) -> None:
         chain += [x for x in (link.__cause__, link.__context__) if x and id(x) not in seen]
 
 
-async def answer[T](context: Context, work: Awaitable[T]) -> T:
-    """Awaits a unary response, and turns an error into a status."""
-    try:
-        return await work
-    except Exception as error:
-        await refuse(context, error)
-
-
-async def answers[T](context: Context, work: AsyncIterator[T]) -> AsyncIterator[T]:
-    """Yields a stream of responses, and turns an error into a status."""
-    try:
-        async for message in work:
-            yield message
-    except Exception as error:
-        await refuse(context, error)
-
-
 def unary[S, R, T](
     handle: Callable[[S, R], Awaitable[T]],
 ) -> Callable[[S, R, Context], Coroutine[Any, Any, T]]:

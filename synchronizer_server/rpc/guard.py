@@ -133,9 +133,7 @@ class Guard(grpc.aio.ServerInterceptor):
     served only on loopback, and only to the server's own account.
 
     Args:
-        identify: identifies the caller.
         limits: counts each peer's open streams and message rate.
-        refusals: records refused calls.
         denied: raises for a peer on the deny list; also checked during streams.
         now: the current time in UTC, for certificate expiry.
         rules: the access rule of each method.

@@ -98,9 +98,6 @@ def counted[K](counter: Counter[K], key: K, number: int = 1) -> Iterator[None]:
 class StreamLimits:
     """Counts the open streams of one synchronizer process.
 
-    Args:
-        refusals: records refused calls.
-
     Attributes:
         num_learners: returns the number of learners that are connected or expected.
     """
@@ -111,11 +108,6 @@ class StreamLimits:
         self._serial = 0
         self._open: Counter[tuple[str, str]] = Counter()
         self.num_learners: Callable[[], int] = lambda: 0
-
-    @property
-    def num_silent(self) -> int:
-        """The number of streams that have not sent their first message."""
-        return len(self._silent)
 
     async def first[T](self, kind: str, requests: AsyncIterator[T]) -> T | None:
         """Reads a stream's first message, or returns None if it ends without one.
@@ -233,7 +225,6 @@ class PeerLimits:
     """Tracks each authenticated peer's open streams and message rate over all its connections.
 
     Args:
-        bounds: the limits of one peer.
         clock: seconds.
     """
 
@@ -246,10 +237,6 @@ class PeerLimits:
     def new_throttle(self) -> Throttle:
         """Returns a fresh throttle. Each anonymous stream gets its own."""
         return Throttle(self.bounds.peer_message_rate, self._clock)
-
-    def num_open(self, peer: str) -> int:
-        """Returns the number of calls and streams that a peer has open."""
-        return self._open[peer]
 
     def enter(self, peer: str, role: Role) -> Throttle:
         """Counts a call or stream that a peer opens, and returns the peer's throttle.

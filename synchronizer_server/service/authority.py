@@ -30,7 +30,7 @@ from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.security.identity import Identity, Role, Scope, identify
 from decoupled_diloco.v1 import admin_pb2 as pb
 from decoupled_diloco.v1 import admin_pb2_grpc as rpc
-from synchronizer_server.rpc.answers import Context, answer, unary
+from synchronizer_server.rpc.answers import Context, refuse, unary
 from synchronizer_server.settings import ServerSettings
 
 logger = logging.getLogger(__name__)
@@ -46,7 +46,6 @@ class AuthorityService(rpc.AuthorityServiceServicer):
     """Serves a synchronizer's authority. In a shard or a relay, it only tracks revoked codes.
 
     Args:
-        settings: settings of this process.
         security: its credentials.
         run_id: the run of a synchronizer; empty for a shard or a relay.
         denied: raises for a peer on the deny list.
@@ -100,7 +99,10 @@ class AuthorityService(rpc.AuthorityServiceServicer):
 
     async def Enroll(self, request: pb.EnrollRequest, context: Context) -> pb.EnrollResponse:
         """Signs the caller's key, within the limits of the code or certificate that it presents."""
-        return await answer(context, self._enroll(request, context))
+        try:
+            return await self._enroll(request, context)
+        except Exception as error:
+            await refuse(context, error)
 
     @unary
     async def Invite(self, request: pb.InviteRequest) -> pb.InviteResponse:

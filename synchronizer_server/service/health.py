@@ -13,7 +13,7 @@ from grpc_reflection.v1alpha.reflection_pb2 import ServerReflectionRequest, Serv
 
 from decoupled_diloco.errors import DilocoError, Reason
 from synchronizer_server.rpc.access import REFLECTION_SERVICES
-from synchronizer_server.rpc.answers import Context, answers, refuse
+from synchronizer_server.rpc.answers import Context, refuse
 
 MAX_WATCHES: Final = 64
 """Limit on all health watches together. Callers are anonymous, and each watch takes memory."""
@@ -40,10 +40,14 @@ def add_reflection(server: grpc.aio.Server, services: Iterable[str]) -> None:
     """
     servicer = reflection.aio.ReflectionServicer(services, _PoolWithMethods())
 
-    def reflect(
+    async def reflect(
         requests: AsyncIterator[ServerReflectionRequest], context: Context
     ) -> AsyncIterator[ServerReflectionResponse]:
-        return answers(context, servicer.ServerReflectionInfo(requests, context))
+        try:
+            async for response in servicer.ServerReflectionInfo(requests, context):
+                yield response
+        except Exception as error:
+            await refuse(context, error)
 
     handler = grpc.stream_stream_rpc_method_handler(
         reflect, ServerReflectionRequest.FromString, ServerReflectionResponse.SerializeToString

@@ -34,7 +34,6 @@ class ProbeBudget:
     """Counts the bytes of probes, per peer and in total.
 
     Args:
-        refusals: records refused calls.
         clock: monotonic seconds.
     """
 
@@ -69,7 +68,6 @@ class ProbeService(rpc.ProbeServiceServicer):
 
     Args:
         identify: identifies the caller. In plaintext, each host counts as one peer.
-        refusals: records refused calls.
         clock: monotonic seconds.
         is_shard: whether this process is a shard.
     """

@@ -35,18 +35,15 @@ class ShardService(shard_pb2_grpc.ShardServiceServicer):
         self._shard = shard
         self._limits = StreamLimits(refusals)
 
+    @streaming
     async def Control(
-        self, request_iterator: AsyncIterator[shard_pb2.ControlRequest], context: Context
+        self, requests: AsyncIterator[shard_pb2.ControlRequest]
     ) -> AsyncIterator[shard_pb2.ControlResponse]:
         """Carries out commands."""
-        try:
-            first = await self._limits.first("control", request_iterator)
-            stream = self._shard.control(first or shard_pb2.ControlRequest(), request_iterator)
-            async with aclosing(stream) as responses:
-                async for response in responses:
-                    yield response
-        except Exception as error:
-            await refuse(context, error)
+        first = await self._limits.first("control", requests) or shard_pb2.ControlRequest()
+        async with aclosing(self._shard.control(first, requests)) as responses:
+            async for response in responses:
+                yield response
 
     @streaming
     def Read(self, request: shard_pb2.ReadRequest) -> AsyncIterator[shard_pb2.ReadResponse]:
@@ -117,7 +114,6 @@ class RangeService(rpc.SynchronizerServiceServicer):
 
     Args:
         holder: has the ranges.
-        refusals: records refused calls.
         stripes: a shard's, because the stripes of its `ShardService` are served here too.
     """
 

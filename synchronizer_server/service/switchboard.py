@@ -75,7 +75,6 @@ class Leading:
     """What the services need of one term.
 
     Attributes:
-        engine: the leader's engine.
         joins: handles Join and Leave, and holds the learners' labels and the run's origin.
         once: the operators' commands that this term has carried out.
     """
@@ -116,9 +115,9 @@ class Switchboard:
     on_waiting_learner: Callable[[str], None] = lambda _: None
     key: bytes = field(default=b"", repr=False)
 
-    def lead(self, engine: Engine, joins: JoinHandler) -> None:
+    def lead(self, leading: Leading) -> None:
         """Routes calls to a term's engine."""
-        self.leading = Leading(engine, joins)
+        self.leading = leading
 
     def require_leading(self) -> Leading:
         """Returns the term that is served, or raises the `not_leading` error."""

@@ -23,7 +23,6 @@ class RangedPush:
     """A push whose ranges are expected elsewhere. Once it is not needed, `forget` or `release` it.
 
     Attributes:
-        key: identifies it.
         ranges: the ranges of its fragment.
         links: by shard, the process that receives its range.
         on_progress: called with the bytes that have arrived of all ranges together.

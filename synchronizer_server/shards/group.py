@@ -91,10 +91,7 @@ class Shards:
 
     Args:
         addresses: ``host:port`` of each shard.
-        settings: settings of the run.
         process_id: random id of this process.
-        security: how connections are protected.
-        opener: opens the gRPC channels.
         store_id: the id of this process's store, from its `StoreIdentity`.
         deferred: when rounds are synced to disk; None for before each is published.
         snapshots: the folder or URL of the snapshots; None if the run can take none.

@@ -24,7 +24,6 @@ class Inbox:
 
     Args:
         merger: measures that shard's ranges.
-        settings: settings of the run.
         runner: runs tensor work.
     """
 

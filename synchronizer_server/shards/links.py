@@ -33,7 +33,6 @@ class ShardView:
     """What a synchronizer knows about one of its shards, across connections.
 
     Attributes:
-        number: its number.
         address: where the synchronizer reaches it.
         is_connected: whether it answered the latest hello and has not been lost since.
         error: its latest failure, until it is reachable again or all shards serve.

@@ -71,10 +71,8 @@ class Ranges:
     A version here is the whole fragment's version, as the synchronizer names it.
 
     Args:
-        layout: the run's layout.
         share: the shard's number among all.
         store: its files.
-        workers: run blocking work.
         num_retained: earlier versions and updates that are kept per fragment.
 
     Attributes:

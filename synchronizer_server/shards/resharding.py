@@ -42,11 +42,9 @@ class Resharding:
     """The work on a store and its shards at the start of one synchronizer.
 
     Attributes:
-        store: its store.
         path: the store's directory.
         snapshots: its folder or URL of snapshots.
         shards: its shards; None if it holds the fragments itself.
-        settings: settings of the run.
         runner: runs the store.
         peer_positions: asks for each peer's newest term and global step; None without peers.
     """

@@ -40,7 +40,6 @@ class Rounds:
 
     Args:
         ranges: the shard's ranges.
-        settings: settings of the run.
         term: the leader's term.
         runner: runs tensor work.
         send: queues a message to the leader.

@@ -120,7 +120,6 @@ class Shard:
 
     Args:
         store: its files.
-        workers: run blocking work.
         dial: opens a channel to another shard.
         dial_extras: returns extra connections to it. Without it, a copy takes one connection.
         measure: returns the process's address, and its use of the machine.

@@ -38,6 +38,7 @@ REPLICATE: Final = _histogram(
 SYNC: Final = _histogram(
     "diloco_sync_duration_seconds", "Time from requesting a round's pushes to publishing it."
 )
+DURATIONS: Final = QUORUM, GRACE, MERGE, PERSIST, REPLICATE, SYNC
 LOOP_DELAY: Final = _histogram(
     "diloco_event_loop_delay_seconds",
     "Delay of this process's event loop, which adds to every call that it serves.",
@@ -110,12 +111,7 @@ _ROUNDS: Final = (
         "(opening).",
         "part",
     ),
-    QUORUM,
-    GRACE,
-    MERGE,
-    PERSIST,
-    REPLICATE,
-    SYNC,
+    *DURATIONS,
 )
 
 _TRAFFIC: Final = (

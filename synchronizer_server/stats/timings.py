@@ -15,6 +15,7 @@ from prometheus_client import Histogram
 
 from decoupled_diloco.errors import Reason
 from decoupled_diloco.machine import free_disk
+from decoupled_diloco.telemetry.metrics import MetricSpec
 from synchronizer_server.core.effects import RoundSummary
 from synchronizer_server.core.health.writes import describe_hang
 from synchronizer_server.core.rounds import Round
@@ -109,12 +110,7 @@ class Timings:
 
     Attributes:
         before: the counts at the start of the term.
-        quorum: time to reach the quorum.
-        grace: grace used.
-        merge: outer steps.
-        persist: writes to the store.
-        replicate: waits until a round may be published.
-        sync: time from requesting pushes to publishing.
+        histograms: the durations, by the name of their metric.
         newest: the newest round that was published.
         published_at: when that was, seconds of the monotonic clock.
         recent_syncs_s: the ``sync`` of the last few rounds, seconds.
@@ -125,14 +121,9 @@ class Timings:
     """
 
     before: Baseline = field(default_factory=Baseline)
-    quorum: Histogram = field(default_factory=lambda: metric_table.QUORUM.histogram(_BUCKETS_S))
-    grace: Histogram = field(default_factory=lambda: metric_table.GRACE.histogram(_BUCKETS_S))
-    merge: Histogram = field(default_factory=lambda: metric_table.MERGE.histogram(_BUCKETS_S))
-    persist: Histogram = field(default_factory=lambda: metric_table.PERSIST.histogram(_BUCKETS_S))
-    replicate: Histogram = field(
-        default_factory=lambda: metric_table.REPLICATE.histogram(_BUCKETS_S)
+    histograms: dict[str, Histogram] = field(
+        default_factory=lambda: {x.name: x.histogram(_BUCKETS_S) for x in metric_table.DURATIONS}
     )
-    sync: Histogram = field(default_factory=lambda: metric_table.SYNC.histogram(_BUCKETS_S))
     newest: RoundSummary | None = None
     published_at: float | None = None
     recent_syncs_s: deque[float] = field(default_factory=lambda: deque(maxlen=_RECENT_ROUNDS))
@@ -153,13 +144,13 @@ class Timings:
     def record_grace(self, round_: Round | None) -> None:
         """Records the grace time of a round that is about to merge. A rollback has none."""
         if round_ is not None and round_.quorum_at is not None and not round_.rolled_back:
-            self.grace.observe(max(round_.grace_ended_at - round_.quorum_at, 0.0))
+            self.observe(metric_table.GRACE, max(round_.grace_ended_at - round_.quorum_at, 0.0))
 
     def record_round(self, summary: RoundSummary, sync_s: float, now: float) -> None:
         """Records the durations of a published round."""
         if not summary.rolled_back:
-            self.quorum.observe(summary.quorum_s)
-        self.sync.observe(sync_s)
+            self.observe(metric_table.QUORUM, summary.quorum_s)
+        self.observe(metric_table.SYNC, sync_s)
         self.recent_syncs_s.append(sync_s)
         self.newest = summary
         if self.published_at is not None:
@@ -171,13 +162,6 @@ class Timings:
         limit_s = _OUTAGE_ROUNDS * max(planned_s, median_low(self.recent_gaps_s or [0.0]))
         return max(planned_s, fmean([x for x in self.recent_gaps_s if x <= limit_s] or [0.0]))
 
-    def histograms(self) -> dict[str, Histogram]:
-        """Returns the histograms by metric name."""
-        return {
-            metric_table.QUORUM.name: self.quorum,
-            metric_table.GRACE.name: self.grace,
-            metric_table.MERGE.name: self.merge,
-            metric_table.PERSIST.name: self.persist,
-            metric_table.REPLICATE.name: self.replicate,
-            metric_table.SYNC.name: self.sync,
-        }
+    def observe(self, metric: MetricSpec, seconds: float) -> None:
+        """Records one of the durations."""
+        self.histograms[metric.name].observe(seconds)

@@ -1,6 +1,6 @@
 """The arguments and results of a store's methods, and the rules that they must obey."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
 from types import MappingProxyType
 from typing import Final
@@ -29,7 +29,6 @@ class Manifest:
 
     Attributes:
         name: its cut.
-        run_id: the run.
         group: group of fragments.
         versions: the cut's versions, abbreviated for display. The record has them in full.
         participants: incarnation of every learner whose checkpoint it includes.
@@ -66,16 +65,6 @@ def is_seeded_again(kept: RunDescription, given: RunDescription, global_step: in
     and the store may adopt that, because it has no training to lose.
     """
     return global_step == 0 and {**kept, UID_KEY: ""} == {**given, UID_KEY: ""}
-
-
-def snapshot_missing(name: SnapshotName, there: Iterable[Manifest]) -> DilocoError:
-    """Returns the error for a missing snapshot."""
-    names = ", ".join(str(manifest.name) for manifest in there) or "none"
-    return DilocoError(
-        Reason.SNAPSHOT_NOT_FOUND,
-        f"there is no complete snapshot {name}; there are: {names}",
-        snapshot=name,
-    )
 
 
 def check_begin(

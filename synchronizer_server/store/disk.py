@@ -52,7 +52,12 @@ from decoupled_diloco.storage.fragment_files import LogEntry
 from decoupled_diloco.storage.range_files import WHOLE, Position, RangeFile
 from decoupled_diloco.storage.records import DAMAGE, read_file
 from decoupled_diloco.storage.snapshots import SnapshotName, pending_restore
-from decoupled_diloco.storage.store_format import RESTORING_FILE
+from decoupled_diloco.storage.store_format import (
+    BUFFERS_FILE,
+    CURVES_FILE,
+    POSITIONS_FILE,
+    RESTORING_FILE,
+)
 from decoupled_diloco.values.curves import Curves
 from decoupled_diloco.values.urls import Url
 from decoupled_diloco.values.versions import Version
@@ -738,7 +743,7 @@ class DiskStore:
         Raises:
             DilocoError: ``STORE_CORRUPT``, ``STORE_TOO_NEW``, ``STORAGE_FAILED``.
         """
-        path = self.snapshots.positions_path(snapshot) if snapshot else self._paths.positions
+        path = self._folder_of(snapshot) / POSITIONS_FILE
         with storage_errors(path):
             return read_file(path, Positions.decode) if presence.exists(path) else None
 
@@ -750,7 +755,7 @@ class DiskStore:
         """
         data = positions.encode()
         if snapshot is not None:
-            write_durably(self.snapshots.positions_path(snapshot), data)
+            write_durably(self._folder_of(snapshot) / POSITIONS_FILE, data)
             return
         self._check_there()
         self.originals.write(self._paths.positions, data)
@@ -763,7 +768,7 @@ class DiskStore:
         Raises:
             DilocoError: ``STORE_CORRUPT``, ``STORE_TOO_NEW``, ``STORAGE_FAILED``.
         """
-        path = self.snapshots.curves_path(snapshot) if snapshot else self._paths.curves
+        path = self._folder_of(snapshot) / CURVES_FILE
         # A standby that takes over may still be writing the last curves that it received.
         with self._curves_lock, storage_errors(path):
             return read_curve_files(path) if presence.exists(path) else None
@@ -775,7 +780,7 @@ class DiskStore:
             DilocoError: ``DISK_FULL``, ``STORAGE_FAILED``; the old ones stay.
         """
         if snapshot is not None:
-            write_durably(self.snapshots.curves_path(snapshot), encode_curves(curves))
+            write_durably(self._folder_of(snapshot) / CURVES_FILE, encode_curves(curves))
             return
         with self._curves_lock:
             write_durably(self._paths.curves, encode_curves(curves))
@@ -808,7 +813,7 @@ class DiskStore:
         """
         self.read_run()
         envelope, fragments = self.snapshots.read(name, self._run_id)
-        buffers = _read_buffers(self.snapshots.buffers_path(name))
+        buffers = _read_buffers(self._folder_of(name) / BUFFERS_FILE)
         try:
             if not self._loaded or self._term is not None:  # Or else the caller has just checked.
                 self.check()
@@ -988,6 +993,9 @@ class DiskStore:
         """Notes that the store has a record. From now on, a missing record is an error."""
         with storage_errors(self._paths.unfinished), contextlib.suppress(FileNotFoundError):
             self._paths.unfinished.rmdir()
+
+    def _folder_of(self, snapshot: SnapshotName | None) -> Path:
+        return self.snapshots.directory(snapshot) if snapshot else self._paths.directory
 
     def _record_path(self, record: RoundRecord) -> Path:
         return self._paths.record(record.term, record.global_step)

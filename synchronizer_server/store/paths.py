@@ -30,11 +30,6 @@ class StorePaths:
         directory: the group's directory.
         log: the folder of the checkpoints and log entries.
         run: file of the run's description.
-        buffers: file of the model's persistent buffers.
-        positions: file of the data shards' positions.
-        curves: file of the run's curves.
-        chronicle: file of the run's chronicle.
-        lock: the writer's lock file.
         unfinished: an empty directory that exists during the first install.
         snapshots: directory of the snapshots of the whole fleet.
     """

@@ -50,15 +50,13 @@ from decoupled_diloco.storage.snapshots import (
 )
 from decoupled_diloco.storage.store_format import (
     BUFFERS_FILE,
-    CURVES_FILE,
-    POSITIONS_FILE,
     RUN_FILE,
     record_name,
 )
 from decoupled_diloco.values.urls import Url
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.core.snapshot_series import DISK_SHARE, MOST_KEPT, thinned
-from synchronizer_server.store.base import Manifest, snapshot_missing
+from synchronizer_server.store.base import Manifest
 from synchronizer_server.store.cut import Cut
 from synchronizer_server.store.envelope import (
     Envelope,
@@ -100,7 +98,6 @@ class DiskSnapshots:
     """The snapshots of one store.
 
     Args:
-        paths: the store's paths.
         origin: the URL that the snapshots were downloaded from, where their ranges have stayed.
     """
 
@@ -116,7 +113,7 @@ class DiskSnapshots:
         """Raises UsageError RUN_MISMATCH if a complete snapshot is not of the store's run."""
         run_uid = uid_at(self._paths.root)
         for manifest in self.complete():
-            check_own(self._directory(manifest.name), run_uid)
+            check_own(self.directory(manifest.name), run_uid)
 
     def pin(self, cut: Cut) -> None:
         """Puts a record and its files into the snapshot that is named after it, and syncs them.
@@ -126,7 +123,7 @@ class DiskSnapshots:
         """
         self.check_owner()
         name = SnapshotName(cut.record.term, cut.record.global_step)
-        directory = self._directory(name)
+        directory = self.directory(name)
         make_directory(directory)
         remove_mark(directory, name.line)  # A store's backup may repeat a name.
         free = volume_of(directory).free_bytes(directory)
@@ -158,7 +155,7 @@ class DiskSnapshots:
             DilocoError: as `pin` and `check_written`. The earlier snapshots are then unchanged.
         """
         self.check_owner()
-        directory = self._directory(manifest.name)
+        directory = self.directory(manifest.name)
         check_written(directory, directory)
         mark_periodic(directory, is_periodic=not manifest.is_permanent)
         write_durably(directory / MANIFEST, encode_manifest(manifest))
@@ -170,7 +167,7 @@ class DiskSnapshots:
     def take_alone(self, cut: Cut, keep: int) -> None:
         """Takes a periodic snapshot without learners or shards, if it fits. Raises as `keep`."""
         manifest = _manifest_without_learners(cut.record, "a standby took this snapshot")
-        is_taken = presence.exists(self._directory(manifest.name))
+        is_taken = presence.exists(self.directory(manifest.name))
         if is_taken or not (keep or self.count_fitting(_size_of_log(cut))):
             return
         try:
@@ -182,7 +179,7 @@ class DiskSnapshots:
 
     def _pin_with_progress(self, cut: Cut) -> None:
         """Like `pin`, with the data positions and the curves that the store holds now."""
-        directory = self._directory(SnapshotName(cut.record.term, cut.record.global_step))
+        directory = self.directory(SnapshotName(cut.record.term, cut.record.global_step))
         make_directory(directory)
         for path in filter(presence.exists, (self._paths.positions, self._paths.curves)):
             _copy(path, directory / path.name)
@@ -201,13 +198,13 @@ class DiskSnapshots:
         if (free := volume_of(folder).free_bytes(folder)) is None:
             return MOST_KEPT
         periodic = (other for other in self.complete() if not other.is_permanent)
-        sizes = [_size_of(self._directory(other.name)) for other in periodic]
+        sizes = [_size_of(self.directory(other.name)) for other in periodic]
         share = DISK_SHARE * (free + sum(sizes))
         return min(int(share / (max(sizes, default=0) or expected_bytes)), MOST_KEPT)
 
     def make_permanent(self, name: SnapshotName) -> None:
         """Exempts a snapshot from pruning. Raises ``STORAGE_FAILED``."""
-        mark_periodic(self._directory(name), is_periodic=False)
+        mark_periodic(self.directory(name), is_periodic=False)
 
     def drop(self, name: SnapshotName) -> None:
         """Removes a snapshot, its manifest first. A rescue or another run's complete one stays.
@@ -215,7 +212,7 @@ class DiskSnapshots:
         Raises:
             DilocoError: ``STORAGE_FAILED``.
         """
-        directory = self._directory(name)
+        directory = self.directory(name)
         with storage_errors(directory):
             if not presence.is_dir(directory) or self._is_rescue(name):
                 return
@@ -256,7 +253,7 @@ class DiskSnapshots:
             DilocoError: as `pin`.
         """
         name = SnapshotName(cut.record.term, cut.record.global_step)
-        directory = self._directory(name)
+        directory = self.directory(name)
         if self._is_complete(name) and self._is_rescue(name):
             return False
         self.check_owner()
@@ -275,7 +272,7 @@ class DiskSnapshots:
             DilocoError: ``DISK_FULL`` or ``STORAGE_FAILED``.
         """
         name = SnapshotName(record.term, record.global_step)
-        directory = self._directory(name)
+        directory = self.directory(name)
         # The run leaves these rounds, so `latest` must pass over them.
         write_durably(directory / f"line-{name.line}{MARK_SUFFIX}", b"")
         if not self._is_complete(name):
@@ -297,20 +294,20 @@ class DiskSnapshots:
         name = SnapshotName(record.term, record.global_step)
         logger.warning("snapshot %s cannot keep the discarded rounds: %s", name, error.message)
         if not self._is_complete(name):
-            with storage_errors(directory := self._directory(name)):
+            with storage_errors(directory := self.directory(name)):
                 volume_of(directory).remove_tree(directory)
 
     def unfinished_rescues(self) -> list[Envelope]:
         """Returns the records of the rescues that still lack their shards' files."""
         names = (name for name in self._names() if not self._is_complete(name))
-        folders = (self._directory(name) for name in names if self._is_rescue(name))
+        folders = (self.directory(name) for name in names if self._is_rescue(name))
         return [_record_in(folder) for folder in folders if presence.exists(_record_path(folder))]
 
     def _is_rescue(self, name: SnapshotName) -> bool:
-        return presence.exists(self._directory(name) / _NEVER_PRUNE)
+        return presence.exists(self.directory(name) / _NEVER_PRUNE)
 
     def _is_complete(self, name: SnapshotName) -> bool:
-        return presence.exists(self._directory(name) / MANIFEST)
+        return presence.exists(self.directory(name) / MANIFEST)
 
     # -- reading ----------------------------------------------------------------------------------
 
@@ -320,7 +317,7 @@ class DiskSnapshots:
         Raises:
             DilocoError: ``STORAGE_FAILED``.
         """
-        folders = map(self._directory, self._names())
+        folders = map(self.directory, self._names())
         found = (manifest_in(folder, read_if_exists(folder / MANIFEST)) for folder in folders)
         return [manifest for manifest in found if manifest is not None]
 
@@ -333,8 +330,10 @@ class DiskSnapshots:
         """
         complete = self.complete()
         if name not in {manifest.name for manifest in complete}:
-            raise snapshot_missing(name, complete)
-        directory = self._directory(name)
+            names = ", ".join(str(manifest.name) for manifest in complete) or "none"
+            why = f"there is no complete snapshot {name}; there are: {names}"
+            raise DilocoError(Reason.SNAPSHOT_NOT_FOUND, why, snapshot=name)
+        directory = self.directory(name)
         if (run_uid := uid_at(self._paths.root)) is not None:
             check_own(directory, run_uid)
         path = directory / record_name(name.global_step)
@@ -364,29 +363,18 @@ class DiskSnapshots:
 
     def mark_unused(self, name: SnapshotName) -> None:
         """Lets the learners resume from their checkpoints in a snapshot once more."""
-        for marker in self._directory(name).glob(f"*{USED_SUFFIX}"):
+        for marker in self.directory(name).glob(f"*{USED_SUFFIX}"):
             with storage_errors(marker):
                 marker.unlink(missing_ok=True)
-
-    def buffers_path(self, name: SnapshotName) -> Path:
-        """Returns the path of the model's buffers in a snapshot. The file may not exist."""
-        return self._directory(name) / BUFFERS_FILE
-
-    def positions_path(self, name: SnapshotName) -> Path:
-        """Returns the path of the data positions in a snapshot. The file may not exist."""
-        return self._directory(name) / POSITIONS_FILE
-
-    def curves_path(self, name: SnapshotName) -> Path:
-        """Returns the path of the run's curves in a snapshot. The file may not exist."""
-        return self._directory(name) / CURVES_FILE
 
     def put_back_run(self, name: SnapshotName) -> None:
         """Gives an empty store a snapshot's description. Raises DISK_FULL or STORAGE_FAILED."""
         if not presence.exists(self._paths.run):
-            _copy(self._directory(name) / RUN_FILE, self._paths.run)
+            _copy(self.directory(name) / RUN_FILE, self._paths.run)
             sync_path(self._paths.root)
 
-    def _directory(self, name: SnapshotName) -> Path:
+    def directory(self, name: SnapshotName) -> Path:
+        """Returns the folder of a snapshot."""
         return self._paths.snapshots / str(name)
 
     def _names(self) -> list[SnapshotName]:

@@ -74,7 +74,6 @@ class TapeWriter:
 
     Args:
         folder: the folder for the files; its parent must exist.
-        term: the term.
         header: payload with the term's header record, which begins every file.
         max_bytes: size limit of the folder, capped at a twentieth of its volume.
     """
@@ -213,7 +212,6 @@ class TapeOptions:
         folder: the folder for its files.
         max_bytes: size limit of that folder.
         is_full: True to record every input of the core, too.
-        platform: the platform of this process.
     """
 
     folder: Path
@@ -244,7 +242,6 @@ class TapeSession:
     """Records the tape of one term. Use it only from the event loop.
 
     Args:
-        options: how it is recorded.
         state: the state of a core that has not handled an event yet.
         restored: what that core was started with.
         runner: runs the store.

@@ -20,12 +20,12 @@ from learner_client import Evaluator, Learner, load_published
 from learner_client.config.settings import EvaluatorSettings
 from learner_client.published import following
 from learner_client.train.evaluator import run_beside
-from synchronizer_server.node.restore import restore_snapshot
 from synchronizer_server.store import DiskStore
 from tests.support.learner import island_cases
 from tests.support.learner.island_ranks import Job
 from tests.support.learner.published_kit import bits, synchronizer
 from tests.support.synchronizer import fake_learner
+from tests.support.synchronizer.restoring import restore_snapshot
 
 
 def new_model(seed=0):

@@ -17,10 +17,10 @@ def test_a_full_volume_is_named_after_the_handover_until_it_has_room():
         fleet.until(lambda: successor.engine and "DISK_FULL" in open_warnings(successor))
         assert full.address in open_warnings(successor)["DISK_FULL"]
         assert "its volume is full" in open_warnings(successor)["DISK_FULL"]
-        assert "its volume is full" in full._node._board.status().health.message
+        assert "its volume is full" in full._node.board.status().health.message
         full.disk_full_until = 0.0
         fleet.until(lambda: not open_warnings(successor))
-        assert full._node._board.status().health.state == "following"
+        assert full._node.board.status().health.state == "following"
 
 
 def test_a_shared_node_is_a_warning_until_the_standby_has_moved(monkeypatch):

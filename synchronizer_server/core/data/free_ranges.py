@@ -14,7 +14,6 @@ class FreeRanges:
         length: samples per epoch; 0 for endless data.
         epoch: epoch of the next fresh position.
         position: the next fresh position.
-        returned: the returned ranges.
     """
 
     def __init__(

@@ -122,7 +122,6 @@ class LeaseRecord:
     Attributes:
         learner_id: the holder.
         incarnation: the holder's incarnation.
-        lease_id: id of the lease.
         epoch: pass over the data.
         start: first position of the range.
         stop: one past the last position.
@@ -183,7 +182,6 @@ class MarkRecord:
     """A holder's reported position at a step whose samples are not settled yet.
 
     Attributes:
-        local_step: the step.
         lease_id: the lease in use of the unnamed source.
         position: the first untrained position in it.
         has_reached: whether every step since the mark before has reached a fragment.
@@ -240,7 +238,6 @@ class SourceRecord:
         source: its name, length and order.
         epoch: epoch of the first sample that was never leased; see `DataSource.epoch_length`.
         position: that sample's position.
-        next_lease_id: id of the next lease.
         num_merged: samples merged into the model, skipped by a restore or set aside.
         num_returned: samples that were reclaimed, over all epochs.
         returned: reclaimed ranges and the rests of shuffle windows, which wait for a holder, in

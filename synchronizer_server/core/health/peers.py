@@ -256,7 +256,6 @@ class PeerJudge:
         num_fragments: fragments of the layout, P.
         tolerance: the run's ``loss_tolerance``. With 0, no learner is harmful.
         vocabulary_size: rows of the model's largest embedding; 0 without one.
-        recipe: the run's recipe.
     """
 
     def __init__(

@@ -28,7 +28,6 @@ class MistakeMonitor:
 
     Args:
         state: the core's state, which is only read.
-        warnings: the run's warnings.
     """
 
     def __init__(self, state: CoreState, warnings: RunWarnings) -> None:

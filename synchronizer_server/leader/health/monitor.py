@@ -46,7 +46,6 @@ class HealthMonitor:
     """Turns the learners' reports into quarantines and warnings.
 
     Args:
-        deps: the engine's components.
         handle: feeds an event to the engine.
 
     Attributes:

@@ -62,7 +62,6 @@ class PeerMonitor:
 
     Args:
         state: the core's state, which is only read.
-        warnings: the run's warnings.
         handle: feeds an event to the core. Only `on_step` calls it.
     """
 

@@ -16,7 +16,7 @@ def judge_engine(engine: Engine, waits: Sequence[Waiting], now: float) -> Verdic
     timings = engine.timings
     replicas = engine.deps.replicas
     stalls = engine.health.stalls
-    lacks_lease_store = replicas is not None and not replicas.lease_store_answers
+    lacks_lease_store = replicas is not None and not replicas.leadership.lease_store_answers
     seen = Observed(
         now=now,
         began_at=engine.started_at,

@@ -112,7 +112,6 @@ class Site:
     """One datacenter during this term.
 
     Attributes:
-        name: its name.
         relays: its connected relays, by address.
         carriers: by shard, the relay that carries its ranges; empty without a relay.
         bytes_up: bytes of the accepted pushes and sums, and of inner state, that came from there.
@@ -169,7 +168,6 @@ class RelayedPush:
 
     Attributes:
         transfer: the push.
-        ranges: its ranges.
         is_weighed: whether they are valid, and the core has weighed the push.
         released: completes once it is answered, or is to be sent directly.
     """
@@ -185,7 +183,6 @@ class Batch:
     """The pushes that one round has pulled through one site's relays at the same time.
 
     Attributes:
-        site: the site.
         carriers: its `Site.carriers` at that time.
         pushes: the pushes that are not released yet; a value is None until its header arrives.
         changed: set when a push is weighed or released.
@@ -207,7 +204,6 @@ class Sites:
     """The sites of one term.
 
     Args:
-        deps: the engine's components.
         fragments: where the relays send their sums.
 
     Attributes:

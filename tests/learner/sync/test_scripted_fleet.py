@@ -8,8 +8,9 @@ from torch import nn
 
 from learner_client import Learner
 from synchronizer_server.core import events as ev
+from synchronizer_server.leader.dependencies import Resources
 from synchronizer_server.membership.base import Membership
-from synchronizer_server.node.assembly import Resources, assemble
+from synchronizer_server.node.assembly import assemble
 from synchronizer_server.service.switchboard import Leading, Switchboard
 from synchronizer_server.service.synchronizer import SynchronizerService
 from tests.support.learner.learner_kit import scripted_runtime

@@ -13,16 +13,16 @@ from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core import effects as fx
 from synchronizer_server.core import election as lease_values
 from synchronizer_server.core import events as ev
-from synchronizer_server.election.leadership import Candidate, Leadership
+from synchronizer_server.election.leadership import Candidate, Election, Leadership
 from synchronizer_server.fragments.pending_pushes import PendingPush
 from synchronizer_server.fragments.updates import Update
+from synchronizer_server.leader.dependencies import Resources
 from synchronizer_server.leader.engine import Engine
 from synchronizer_server.membership.base import Membership
 from synchronizer_server.membership.lease_base import LeaseStore
-from synchronizer_server.node.assembly import Resources
-from synchronizer_server.node.election_setup import Election, new_election
+from synchronizer_server.node.election_setup import new_election
 from synchronizer_server.node.node import Node
-from synchronizer_server.node.restore import LATEST, RestoreResult, restore_snapshot
+from synchronizer_server.node.restore import LATEST, RestoreResult
 from synchronizer_server.rpc.refusals import Refusals
 from synchronizer_server.service.admin import AdminService
 from synchronizer_server.service.switchboard import (
@@ -40,6 +40,7 @@ from tests.simulation.harness.memory_membership import MemoryMembership
 from tests.simulation.harness.rpc import CALLER, Server
 from tests.simulation.harness.shard import SimulatedShard
 from tests.simulation.harness.store import SimulatedIdentity, SimulatedStore, StoreDisk
+from tests.support.synchronizer.restoring import restore_snapshot
 
 _KEY: Final = b"the key of the simulated synchronizers"
 _SERVER_SETTINGS: Final = ServerSettings()

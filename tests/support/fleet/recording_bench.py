@@ -15,8 +15,9 @@ from learner_client.model.inner_state import OptimizerState
 from learner_client.model.parameters import ModuleParameters
 from learner_client.train.optimizer import UncompiledAdamW
 from synchronizer_server.core import events as ev
+from synchronizer_server.leader.dependencies import Resources
 from synchronizer_server.membership.base import Membership
-from synchronizer_server.node.assembly import Resources, assemble
+from synchronizer_server.node.assembly import assemble
 from synchronizer_server.service.admin import AdminService
 from synchronizer_server.service.switchboard import Leading, Switchboard
 from synchronizer_server.service.synchronizer import SynchronizerService
@@ -64,7 +65,7 @@ class Bench:
         outside = Resources(
             store=StoreInMemory(), membership=Membership(),
             tensors_runner=InlineRunner(), store_runner=InlineRunner(), clock=lambda: self.now,
-            tape=TapeOptions(
+            tape_options=TapeOptions(
                 folder=folder, max_bytes=1 << 26, is_full=is_full, platform=this_platform()
             ),
         )  # fmt: skip

@@ -196,7 +196,7 @@ class Leader:
         self.lease_store.in_sync = frozenset({self.process.identity.store_id})
         bounds = ServerSettings().peer_bounds(settings.overlap)
         self._peer_limits = PeerLimits(bounds, time.monotonic)
-        guard = Guard(identify_by(None), self._peer_limits, self.process.node.refusals)
+        guard = Guard(identify_by(None), self._peer_limits, self.process.node.resources.refusals)
         board = self.process.board
         self._server = grpc.aio.server(options=server_options(), interceptors=(guard,))
         synchronizer_pb2_grpc.add_SynchronizerServiceServicer_to_server(
@@ -207,7 +207,7 @@ class Leader:
             ReplicationService(board.replication), self._server
         )
         add_misdirected(self._server, Refusals())
-        probes = ProbeService(identify_by(None), self.process.node.refusals)
+        probes = ProbeService(identify_by(None), self.process.node.resources.refusals)
         add_ProbeServiceServicer_to_server(probes, self._server)
         cert, key, ca = files
         security = Security(cert=cert, key=key, ca=ca)
@@ -247,7 +247,7 @@ class Leader:
             pulling={x.global_step: set(x.pending) for x in pulling},
             pushes=[x.key.global_step for x in engine.pending_pushes],
             held={
-                "silent streams": engine.limits.num_silent,
+                "silent streams": len(engine.limits._silent),
                 "recoveries": len(engine.recoveries._open),
                 "calls of known peers": self._peer_limits._open.total(),
             },

@@ -25,7 +25,8 @@ from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1.probe_pb2_grpc import add_ProbeServiceServicer_to_server
 from decoupled_diloco.values.versions import Version
 from synchronizer_server.core import events as ev
-from synchronizer_server.node.assembly import Resources, assemble
+from synchronizer_server.leader.dependencies import Resources
+from synchronizer_server.node.assembly import assemble
 from synchronizer_server.rpc.guard import Guard, Identify, identify_by
 from synchronizer_server.rpc.limits import PeerBounds, PeerLimits
 from synchronizer_server.rpc.refusals import Refusals

@@ -12,10 +12,9 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.channel import ChannelOpener, open_channel
 from decoupled_diloco.settings import RunSettings
 from synchronizer_server.core.election import NO_RECORD, Peer, Standing
-from synchronizer_server.election.leadership import Candidate, Leadership
+from synchronizer_server.election.leadership import Candidate, Election, Leadership
 from synchronizer_server.http.history import History
-from synchronizer_server.node.assembly import Resources
-from synchronizer_server.node.election_setup import Election
+from synchronizer_server.leader.dependencies import Resources
 from synchronizer_server.node.node import Node
 from synchronizer_server.service.switchboard import Switchboard
 from synchronizer_server.settings import ServerSettings
@@ -53,14 +52,11 @@ class Process:
             clock=server.clock,
             forced_term=self.identity.forced_term, persist_promotion=self.persist_promotion,
         )  # fmt: skip
-        self.election = Election(
-            leadership=self.leadership, lease_store=lease, identity=self.identity,
-            address=UNUSED_ADDRESS, peers=(UNUSED_ADDRESS,), runner=runner, key=KEY,
-        )  # fmt: skip
+        self.election = Election(self.leadership, self.identity, runner)
         resources = Resources(
             store=store, membership=MemoryMembership(server=server), tensors_runner=runner,
-            store_runner=runner, clock=server.clock, on_event=self.history.record, tape=tape,
-            opener=opener,
+            store_runner=runner, clock=server.clock, on_event=self.history.record,
+            tape_options=tape, opener=opener,
         )  # fmt: skip
         self.board = Switchboard()
         self.node = Node(

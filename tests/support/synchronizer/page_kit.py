@@ -16,7 +16,7 @@ from synchronizer_server.http.facts import Sources
 from synchronizer_server.http.history import History
 from synchronizer_server.http.listener import StatusPage
 from synchronizer_server.http.metrics import Exposition, Metrics, ProcessView, view_of
-from synchronizer_server.service.switchboard import Switchboard
+from synchronizer_server.service.switchboard import Leading, Switchboard
 from tests.support.synchronizer.fake_learner import PATIENCE_S, LoopbackLeader, serving
 from tests.support.synchronizer.node_kit import Process, running_nodes
 
@@ -123,7 +123,7 @@ async def shown(
     """A fleet with a page."""
     history, board = History(), Switchboard()
     async with serving(on_event=history.record, **changes) as fleet:
-        board.lead(fleet.engine, fleet.joins)
+        board.lead(Leading(fleet.engine, fleet.joins))
         source = ProcessView(status=board.status, engine=lambda: fleet.engine)
         sources = sources_of(
             source, history, store, metrics=Metrics(source).collect, **(more or {})
@@ -136,7 +136,7 @@ async def shown(
 @contextlib.asynccontextmanager
 async def shown_process(process: Process, store: Path) -> AsyncIterator[Viewer]:
     """The page of a process that may lead or follow."""
-    source = view_of(process.node, process.board, process.election, "run")
+    source = view_of(process.node, "run")
     sources = sources_of(
         source, process.history, store, leadership=process.leadership,
         peers=("127.0.0.1:50052",), metrics=Metrics(source).collect,

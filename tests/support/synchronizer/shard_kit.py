@@ -351,4 +351,4 @@ def exported(source):
 
 def election_of(replica):
     node = replica.server.node
-    return node and node._election.leadership.core
+    return node and node.election.leadership.core

@@ -27,7 +27,7 @@ ALONE: frozenset[tuple[str, str]] = frozenset()
 
 
 def shown(process) -> Values:
-    return scraped(Metrics(view_of(process.node, process.board, process.election, "run")))
+    return scraped(Metrics(view_of(process.node, "run")))
 
 
 @with_virtual_leases

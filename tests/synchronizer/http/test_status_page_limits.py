@@ -75,10 +75,10 @@ async def test_idle_connections_do_not_lock_out_viewers(tmp_path: Path) -> None:
     sources = sources_of(Switchboard(), History(), tmp_path)
     async with viewing(sources, max_connections=4, request_s=3600.0) as viewer:
         first, *held = [await connect(viewer) for _ in range(4)]
-        await until(lambda: viewer.page.num_connections == 4)
+        await until(lambda: len(viewer.page._open) == 4)
         assert (await viewer.get("healthz"))[0] == 200
         assert await is_closed(first[0]), "who has held one for longest gives way"
-        assert viewer.page.num_connections <= 4
+        assert len(viewer.page._open) <= 4
         for _, writer in (first, *held):
             writer.close()
 
@@ -94,7 +94,7 @@ async def test_connections_beyond_the_limit_are_closed_without_a_response(tmp_pa
             assert await is_closed(reader)
             writer.close()
             await anext(messages(one))
-        await until(lambda: not viewer.page.num_connections)
+        await until(lambda: not len(viewer.page._open))
         assert (await viewer.get("healthz"))[0] == 200
 
 
@@ -103,14 +103,14 @@ async def test_a_connection_that_is_over_is_not_remembered(tmp_path: Path) -> No
     async with viewing(sources, request_s=3600.0) as viewer:
         for _ in range(20):
             assert (await viewer.get("healthz"))[0] == 200
-        await until(lambda: not viewer.page.num_connections)
+        await until(lambda: not len(viewer.page._open))
 
 
 async def test_a_viewer_that_is_gone_before_it_is_served_is_not_remembered(tmp_path: Path) -> None:
     async with viewing(sources_of(Switchboard(), History(), tmp_path)) as viewer:
-        assert viewer.page.num_connections == 0
+        assert len(viewer.page._open) == 0
         viewer.page.pages.on_stream(SimpleNamespace(protocol=object()))  # type: ignore[arg-type]
-        assert viewer.page.num_connections == 0
+        assert len(viewer.page._open) == 0
 
 
 @pytest.mark.parametrize("said", [b"", b"GET /healthz HTTP/1.1\r\nHost: local"])
@@ -127,7 +127,7 @@ async def test_a_client_that_does_not_read_its_response_is_cut_off(tmp_path: Pat
     sources = sources_of(board_of(4000), History(), tmp_path)
     async with viewing(sources, request_s=0.2) as viewer, not_reading(viewer, "status.json"):
         await until(lambda: viewer.page.pages.frames.num_built)
-        await until(lambda: not viewer.page.num_connections)
+        await until(lambda: not len(viewer.page._open))
 
 
 async def test_a_long_event_stream_is_not_cut_off(tmp_path: Path) -> None:

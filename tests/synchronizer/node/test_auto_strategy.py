@@ -97,7 +97,7 @@ async def test_the_choice_is_taped_although_a_standby_was_told_the_default(large
         await until(lambda: leader.leads)
         joins = leader.board.leading.joins
         replication = ReplicationService(leader.board.replication)
-        hello, key = kit.hello(), leader.election.key
+        hello, key = kit.hello(), leader.leadership.candidate.key
         async with (
             kit.serve(replication) as address,
             kit.raw_stream(address, hello, key=key) as call,

@@ -142,7 +142,7 @@ async def test_a_leader_keeps_its_lease_while_a_slow_store_begins_the_term(
 
     slow, _ = lease_store.process("slow", store=SlowStore(), run=RUN)
     other, _ = lease_store.process("other", run=RUN)
-    object.__setattr__(slow.node._resources, "store_runner", SlowRunner())
+    object.__setattr__(slow.node.resources, "store_runner", SlowRunner())
     lease_store.names(slow, other)
     lease_store.start(slow)
     try:
@@ -187,9 +187,7 @@ async def test_a_deposed_leader_frees_its_model_before_it_loads_the_store(tmp_pa
 
     async with running_nodes(tmp_path) as lease_store:
         alone, _ = lease_store.process("alone", store=store_with(Lineage(), Watched()), run=RUN)
-        object.__setattr__(
-            alone.node._resources, "collect_garbage", lambda: models and gc.collect()
-        )
+        object.__setattr__(alone.node.resources, "collect_garbage", lambda: models and gc.collect())
         lease_store.names(alone)
         lease_store.start(alone)
         await until(lambda: alone.leads)

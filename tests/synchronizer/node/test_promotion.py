@@ -183,14 +183,14 @@ async def test_a_failed_earlier_term_is_not_reported_as_the_promotion_result(
         await answers.wait()
         raise DilocoError(Reason.MEMBERSHIP_UNAVAILABLE, "Redis does not answer")
 
-    far.node._resources.membership.read_back = read_back  # type: ignore[method-assign]
+    far.node.resources.membership.read_back = read_back  # type: ignore[method-assign]
     lease_store.names(far)
     lease_store.start(far)
     async with asyncio.timeout(30):
         await reads.wait()
     assert far.leadership.core.role is Role.LEADING
     lease.silent = True
-    await until(lambda: not far.leadership.may_publish())
+    await until(lambda: not far.leadership.holds())
     promoting = asyncio.create_task(promote(far))
     await until(lambda: far.leadership.core.role is Role.FOLLOWING)
     answers.set()

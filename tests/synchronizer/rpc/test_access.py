@@ -177,7 +177,7 @@ async def test_unidentified_caller_is_refused() -> None:
             assert error is not None
             assert error.reason is Reason.UNAUTHENTICATED, name
         assert fleet.refusals.calls.total() >= len(SERVED)
-        assert not fleet.limits.num_open("stranger")
+        assert not fleet.limits._open["stranger"]
 
 
 @pytest.mark.asyncio

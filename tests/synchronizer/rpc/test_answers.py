@@ -10,7 +10,7 @@ import grpc
 import pytest
 
 from decoupled_diloco.errors import DilocoError, Reason
-from synchronizer_server.rpc.answers import answer, answers
+from synchronizer_server.rpc.answers import streaming, unary
 
 pytestmark = pytest.mark.asyncio
 
@@ -37,12 +37,16 @@ class Message:
 async def serve(work: Any) -> Context:
     context: Any = Context()
     with pytest.raises(AbortedError):
-        await (answer(context, work) if asyncio.iscoroutine(work) else drain(context, work))
+        await (answer if asyncio.iscoroutine(work) else drain)(context, work)
     return context
 
 
+async def answer(context: Any, work: Any) -> None:
+    await unary(lambda _service, _request: work)(None, None, context)
+
+
 async def drain(context: Any, stream: AsyncIterator[object]) -> None:
-    async for _ in answers(context, stream):
+    async for _ in streaming(lambda _service, _request: stream)(None, None, context):
         pass
 
 

@@ -100,7 +100,7 @@ async def test_64_ranks_fetch_from_a_leader_at_once_without_delay(tmp_path, file
 
         async with connections(replica.address, files("learner/a"), NUM_RANKS) as channels:
             assert await asyncio.gather(*map(fetched, channels)) == [4 * SLAB] * NUM_RANKS
-        assert not replica.server.node.refusals.calls
+        assert not replica.server.node.resources.refusals.calls
 
 
 @pytest.mark.parametrize(

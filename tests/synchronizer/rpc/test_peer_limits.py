@@ -63,7 +63,7 @@ async def test_stream_limit_covers_all_connections_of_a_peer() -> None:
     bounds = PeerBounds(max_island_streams=8)
     async with serving(settings=alone(), identify=by_agent, bounds=bounds) as fleet:
         await seeded(fleet, "learner/a", "a")
-        await until(lambda: fleet.limits.num_open("learner/a") == 1)
+        await until(lambda: fleet.limits._open["learner/a"] == 1)
         channels = [fleet.channel("learner/a") for _ in range(7)]
         watches = [watching(channel) for channel in channels]
         for watch in watches:
@@ -77,11 +77,11 @@ async def test_stream_limit_covers_all_connections_of_a_peer() -> None:
         await other.read()
         other.cancel()
         watches[0].cancel()
-        await until(lambda: fleet.limits.num_open("learner/a") == 7)
+        await until(lambda: fleet.limits._open["learner/a"] == 7)
         await watching(channels[0]).read()
         for channel in channels:
             await channel.close()
-        await until(lambda: fleet.limits.num_open("learner/a") == 1)
+        await until(lambda: fleet.limits._open["learner/a"] == 1)
 
 
 def watching(channel: grpc.aio.Channel) -> Any:
@@ -129,7 +129,7 @@ async def test_streams_of_one_peer_share_its_message_rate() -> None:
     assert first.delay_s(100.0) == 0.0
     assert second.delay_s(10.0) > 0.0, "the first has said it all"
     limits.leave("learner/a")
-    assert limits.num_open("learner/a") == 1
+    assert limits._open["learner/a"] == 1
     limits.leave("learner/a")
     assert limits.enter("learner/a", Role.LEARNER).delay_s() > 0.0, "hanging up forgives nothing"
 
@@ -180,12 +180,12 @@ async def test_a_stream_that_is_not_read_lets_go_of_what_it_sends_and_ends(metho
         assert served.servicer.most_sending == 1
         await until(lambda: not served.servicer.num_sending)
         assert served.refusals.calls[method, "NO_PROGRESS"] == 1
-        assert served.limits.num_open("learner/a") == 1, "what gRPC still holds counts"
+        assert served.limits._open["learner/a"] == 1, "what gRPC still holds counts"
         error = await refusal(drained(call))
         assert error.reason is Reason.NO_PROGRESS
         assert not is_fatal(error)
         assert "stream_timeout_s" in error.message
-        await until(lambda: not served.limits.num_open("learner/a"))
+        await until(lambda: not served.limits._open["learner/a"])
 
 
 @pytest.mark.parametrize("method", ["Leave", "Watch"])
@@ -197,7 +197,7 @@ async def test_a_call_cannot_be_held_open_for_its_message_to_come_later(
         call = served.channel.stream_stream(f"/decoupled_diloco.v1.SynchronizerService/{method}")()
         assert (await refusal(call.read())).reason is Reason.NO_PROGRESS
         assert served.refusals.calls[method, "NO_PROGRESS"] == 1
-        await until(lambda: not served.limits.num_open("learner/a"))
+        await until(lambda: not served.limits._open["learner/a"])
 
 
 async def test_disconnect_without_reading_logs_no_error(
@@ -208,7 +208,7 @@ async def test_disconnect_without_reading_logs_no_error(
         await call.read()
         await until(lambda: served.refusals.calls["Watch", "NO_PROGRESS"])
         call.cancel()
-        await until(lambda: not served.limits.num_open("learner/a"))
+        await until(lambda: not served.limits._open["learner/a"])
         assert not [x for x in caplog.records if x.levelno > logging.WARNING]
 
 
@@ -261,7 +261,7 @@ async def test_a_slow_reader_is_served_for_as_long_as_it_reads(monkeypatch) -> N
         assert served.servicer.num_sending == 1
         call.cancel()
         await until(lambda: not served.servicer.num_sending)
-        await until(lambda: not served.limits.num_open("learner/a"))
+        await until(lambda: not served.limits._open["learner/a"])
         assert not served.refusals.calls
 
 

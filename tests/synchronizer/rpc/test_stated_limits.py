@@ -246,7 +246,7 @@ async def test_64_streams_and_11_per_learner_may_be_silent():
         calls = []
         for count in range(1, 64 + 2 * 11 + 1):
             calls.append(fleet.stub.Report(silence()))
-            await until(lambda count=count: fleet.engine.limits.num_silent == count)
+            await until(lambda count=count: len(fleet.engine.limits._silent) == count)
         calls.append(fleet.stub.Report(silence()))
         assert (await ends(calls[0])).reason is Reason.TOO_MANY_STREAMS
         assert sum(call.cancel() for call in calls) == 64 + 2 * 11

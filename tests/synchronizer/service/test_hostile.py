@@ -62,7 +62,7 @@ async def test_silent_streams_are_bounded_and_do_not_lock_learners_out() -> None
         endings = [asyncio.ensure_future(ends(call)) for call in calls]
         most = limits.MAX_SILENT + limits.SILENT_PER_LEARNER  # one learner is here
         await until(lambda: sum(x.done() for x in endings) >= 1000 - most)
-        assert fleet.engine.limits.num_silent <= most
+        assert len(fleet.engine.limits._silent) <= most
         reasons = {x.result().reason for x in endings if x.done()}
         assert reasons == {Reason.TOO_MANY_STREAMS}
         await assert_rounds_continue(fleet, honest)
@@ -71,7 +71,7 @@ async def test_silent_streams_are_bounded_and_do_not_lock_learners_out() -> None
         for ending in endings:
             ending.cancel()
         await channel.close()
-        await until(lambda: fleet.engine.limits.num_silent == 0)
+        await until(lambda: len(fleet.engine.limits._silent) == 0)
 
 
 async def test_stream_without_a_hello_times_out(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -223,7 +223,7 @@ async def test_late_grant_does_not_fence_a_learner_at_the_next_leader(heartbeats
         lives = FakeLearner(fleet, "a")
         await lives.join(request_id="another-process")
         await lives.open()
-        await until(fleet.engine.live_incarnations)
+        await until(fleet.engine.core.state.roster.live)
         if heartbeats == "before":
             await beat(fleet.engine, membership)
         await membership.arrive()

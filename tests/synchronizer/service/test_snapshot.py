@@ -15,7 +15,7 @@ from synchronizer_server.core.events import DrainStarted
 from synchronizer_server.core.snapshot_series import SnapshotSchedule
 from synchronizer_server.core.snapshots import NO_DIRECTORY
 from synchronizer_server.leader import snapshotting
-from synchronizer_server.node.restore import choose, restore_snapshot
+from synchronizer_server.node.restore import choose
 from synchronizer_server.store import DiskStore, Manifest
 from synchronizer_server.store.snapshots import DiskSnapshots
 from tests.support.synchronizer.fake_learner import (
@@ -26,6 +26,7 @@ from tests.support.synchronizer.fake_learner import (
     refusal,
     serving,
 )
+from tests.support.synchronizer.restoring import restore_snapshot
 from tests.support.synchronizer.store_in_memory import StoreInMemory
 
 pytestmark = pytest.mark.asyncio

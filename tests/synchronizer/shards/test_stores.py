@@ -9,13 +9,13 @@ import pytest
 from benchmarks.harness.polling import until
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.storage.range_files import RangeFile
-from synchronizer_server.node.restore import restore_snapshot
 from synchronizer_server.settings import ServerSettings
 from synchronizer_server.shards.group import Group
 from synchronizer_server.shards.session import Session
 from synchronizer_server.store.disk import DiskStore
 from tests.support.messages import raises
 from tests.support.outer_optimizers import outer_settings
+from tests.support.synchronizer.restoring import restore_snapshot
 from tests.support.synchronizer.shard_kit import (
     NUM_FRAGMENTS,
     Replica,
