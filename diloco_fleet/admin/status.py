@@ -47,11 +47,13 @@ class Layout:
         num_parameters: trainable parameters, tied ones once.
         num_fragments: fragments, P.
         sync_interval: H, which the first join settles along with the layout.
+        codecs: of pushes and of updates, which that join may replace too.
     """
 
     num_parameters: int
     num_fragments: int
     sync_interval: int = field(default=0, compare=False)
+    codecs: tuple[str, str] = field(default=("", ""), compare=False)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -210,6 +212,7 @@ class StatusClient:
             num_parameters=sum(math.prod(tensor.shape) for tensor in run.tensors),
             num_fragments=built.num_fragments,
             sync_interval=run.settings.sync_interval,
+            codecs=(run.settings.codec_up, run.settings.codec_down),
         )
 
     def run(self) -> admin_pb2.GetRunResponse:

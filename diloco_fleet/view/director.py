@@ -13,14 +13,17 @@ from diloco_fleet.view.warning_lines import WarningFeed
 
 
 def describe_layout(layout: Layout, planned: RunSettings) -> str:
-    """Returns the model's size and H, with the reason if the first join has changed H."""
+    """Returns the model's size and H, and what the first join has changed along with H."""
     text = (
         f"the model has {layout.num_parameters:,} parameters in {layout.num_fragments} "
         f"fragments, each merged every H = {layout.sync_interval} inner steps"
     )
     if layout.sync_interval == planned.sync_interval:
         return text
-    return f"{text} instead of {planned.sync_interval}; the synchronizer's log says why"
+    text += f" instead of {planned.sync_interval}"
+    if layout.codecs != (planned.codec_up, planned.codec_down):
+        text += ", with {} up and {} down".format(*layout.codecs)
+    return f"{text}; the synchronizer's log says why"
 
 
 class Director:

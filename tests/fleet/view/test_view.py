@@ -210,6 +210,7 @@ def test_learners_that_have_died_are_not_said_to_have_left() -> None:
     ("num_fragments", "interval", "global_steps", "ending"),
     [
         (4, 12, 0, "H = 12 inner steps"),
+        (6, 6, 60, "instead of 12, with int2 up and int2 down; the synchronizer's log says why"),
         (24, 24, 60, "H = 24 inner steps instead of 12; the synchronizer's log says why"),
         (4, 24, 0, "H = 24 inner steps instead of 12; the synchronizer's log says why"),
     ],
@@ -217,7 +218,10 @@ def test_learners_that_have_died_are_not_said_to_have_left() -> None:
 def test_the_console_explains_an_h_that_the_first_join_has_changed(
     num_fragments: int, interval: int, global_steps: int, ending: str
 ) -> None:
-    layout = Layout(num_parameters=1000, num_fragments=num_fragments, sync_interval=interval)
+    codecs = ("int2", "int2") if interval == 6 else ("int4", "int4")
+    layout = Layout(
+        num_parameters=1000, num_fragments=num_fragments, sync_interval=interval, codecs=codecs
+    )
     planned = RunSettings.from_recipe("fast", total_global_steps=global_steps)
     assert describe_layout(layout, planned).endswith(ending)
 
