@@ -8,6 +8,7 @@ import contextlib
 import ctypes
 import hashlib
 import importlib
+import logging
 import os
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -18,6 +19,8 @@ from llvmlite import binding as llvm
 
 from decoupled_diloco.errors import DilocoError
 from decoupled_diloco.files import write_file
+
+logger = logging.getLogger(__name__)
 
 _HERE: Final = Path(__file__).parent
 _SOURCES: Final = (
@@ -109,12 +112,16 @@ def _code_for(target: str) -> bytes:
             stored = path.read_bytes()
             if stored == _with_checksum(code := stored[_CHECKSUM_BYTES:]):
                 return code
+    logger.info("compiling the kernels, which takes several seconds after an installation")
     code = _compile(target)
     for path in paths:
         with contextlib.suppress(OSError, DilocoError):
             path.parent.mkdir(parents=True, exist_ok=True)
             write_file(path, _with_checksum(code))
-            break
+            return code
+    logger.warning(
+        "every start compiles the kernels again; set XDG_CACHE_HOME to a writable folder"
+    )
     return code
 
 

@@ -63,11 +63,14 @@ def test_changed_loops_are_compiled_again(package, compiled, source):
     ("blocked", "num_compiled"),
     [(["kernels/__pycache__"], 1), (["kernels/__pycache__", "user"], 2)],
 )
-def test_a_read_only_package_uses_the_users_cache_or_none(package, compiled, blocked, num_compiled):
+def test_a_read_only_package_uses_the_users_cache_or_none(
+    package, compiled, caplog, blocked, num_compiled
+):
     for name in blocked:  # Permissions would not stop root, but a file in a folder's place does.
         (package.parent / name).touch()
     assert [machine_code._code_for("target") for _ in range(2)] == [b"target"] * 2
     assert len(compiled) == num_compiled
+    assert ("set XDG_CACHE_HOME" in caplog.text) == ("user" in blocked)
 
 
 @pytest.mark.skipif(len(machine_code._TARGETS) == 1, reason="only x86-64 has several targets")
