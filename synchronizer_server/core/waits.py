@@ -176,7 +176,7 @@ class Waits:
         if self.state.knows_members:
             names = sorted(x.learner_id for x in self.state.roster.expected())
             return ", ".join(names) + " (live under the previous leader, not back yet)"
-        return f"{missing} planned learners that are not live"
+        return f"{missing} more of the planned learners"
 
     def _quorum_detail(self, round_: Round) -> str:
         candidates = self.scheduler.candidates(round_)

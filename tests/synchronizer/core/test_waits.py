@@ -46,8 +46,7 @@ def test_healthy_fleet_logs_no_wait():
         ),
         (
             lambda s: [s.up("a", "b"), s.seed("a"), s.report("a")],
-            "round 1: startup: waiting for b, 1 planned learners that are not live, "
-            "at most 60.00 s",
+            "round 1: startup: waiting for b, 1 more of the planned learners, at most 60.00 s",
         ),
         (
             lambda s: [s.warm("a", "b", "c"), s.report("a")],
