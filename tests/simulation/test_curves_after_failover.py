@@ -10,7 +10,7 @@ from tests.simulation.simulation_scenarios import directed_fleet
 @pytest.mark.parametrize("num_rounds", [1, 11])
 def test_the_successor_has_the_whole_curve_twice_in_a_row(num_rounds, monkeypatch):
     # Simulated learners report no loss.
-    monkeypatch.setattr(RunCurves, "latest_loss", lambda _, learner: float(learner.local_step))
+    monkeypatch.setattr(RunCurves, "_loss_of", lambda _, summary: float(summary.global_step))
     with directed_fleet(0, num_learners=2, quorum=1) as fleet:
         for _ in range(2):
             leader, standby = fleet.until_healthy()

@@ -151,11 +151,16 @@ def test_a_drained_sites_samples_are_free_at_once_and_trained_after_the_reserve(
         state = fleet.engine.core.state
         lost = next(x.samples for x in reversed(fleet.steps) if x.learner_id == "l1")
         fleet.learners[1].kill()
-        fleet.engine.handle(events.LearnerDrained(learner_id="l1", reason="for good"))
         incarnation = state.roster.find("l1").incarnation
-        fleet.engine.handle(
-            events.LearnerLeft(learner_id="l1", incarnation=incarnation, reason="drain")
-        )
+
+        async def drain():
+            fleet.engine.handle(events.LearnerDrained(learner_id="l1", reason="for good"))
+            fleet.engine.handle(
+                events.LearnerLeft(learner_id="l1", incarnation=incarnation, reason="drain")
+            )
+
+        next(x for x in fleet.synchronizers if x.engine).spawn(drain())
+        fleet.scheduler.run(fleet.scheduler.now)
         assert state.data.holders() == ["l0"]
         num_before = len(fleet.steps)
         fleet.run_to(8)

@@ -1,5 +1,7 @@
 """With fixed shards, the leader reads each source's samples from the shards' positions."""
 
+import pytest
+
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.values.data_sources import DataSource
@@ -14,7 +16,7 @@ NUM_LEARNERS = 3
 
 
 def report(num_ranks, num_batches):
-    counts = NamedCounts(warn=None)
+    counts = NamedCounts(warn=lambda _, message: pytest.fail(message))
     counts.declare([DataSource("web", 100, "0"), DataSource("code", 50, "-1")])
     counts.on_step({"web": 7, "code": 3}, NUM_LEARNERS * num_batches)
     stream = SourceCount("ShardedStream of 2 files", 0, NUM_LEARNERS, 9, 9)
