@@ -157,7 +157,7 @@ def test_the_first_round_waits_for_all_planned_learners_at_most_the_startup_wait
     s.up("a", "b")
     s.seed("a")
     assert pulls(s.report("a", "b")) == []
-    assert "1 planned learners" in s.details()
+    assert "1 more of the planned learners" in s.details()
     assert pulls(s.advance(2.9)) == []
     assert pulls(s.advance(0.2)) == [("a", 1), ("b", 1)]
 

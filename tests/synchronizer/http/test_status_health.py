@@ -111,7 +111,8 @@ async def test_a_standby_is_ready_while_it_may_take_over(tmp_path: Path) -> None
 
 async def test_a_standby_says_when_it_knows_no_leader(tmp_path: Path) -> None:
     async with running_nodes(tmp_path) as lease_store:
-        first, second = (lease_store.process(name)[0] for name in ("first", "second"))
+        run = make_settings(lease_timeout_s=8.0, replication="one")  # It looks every 2 s.
+        first, second = (lease_store.process(name, run=run)[0] for name in ("first", "second"))
         lease_store.names(first)
         lease_store.start(first)
         await until(lambda: first.leads)

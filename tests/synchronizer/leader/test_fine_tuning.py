@@ -66,6 +66,7 @@ async def trained(store, model, sources=range(999), *, num_shards=1, **values):
     mode = "leases" if isinstance(sources, dict) else "shards"
     run = settings(store.name, data_mode=mode, total_global_steps=10**6, **values)
     async with running(store, num_shards, run, snapshots=store.with_suffix(".snapshots")) as hub:
+        hub.engine.core.state.claims_until = 0.0  # No earlier learner will return with leases.
         hub.share, hub.schedule_start = await asyncio.to_thread(train, hub, model, sources)
         hub.is_fine_tuning = status_message(hub.engine, {}).is_fine_tuning
         yield hub
