@@ -67,6 +67,7 @@ def test_learner_state_has_the_versions_that_the_synchronizer_published():
     not is_platform(READINGS["platform"]),
     reason=f"the tape replays bit for bit only with {READINGS['platform']}",
 )
+@pytest.mark.integration
 def test_tape_replays_bit_for_bit(tmp_path):
     run = shutil.copytree(LOGGED / "taped", tmp_path / "run")
     assert stored.replay_hash(TODAY, run) == READINGS["replay"]

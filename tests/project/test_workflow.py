@@ -11,6 +11,8 @@ import yaml
 
 from tests.support.programs import MissingProgram, require
 
+pytestmark = pytest.mark.integration
+
 ROOT = Path(__file__).parents[2]
 WORKFLOW = yaml.safe_load((ROOT / ".github/workflows/ci.yml").read_text())
 STAGES = WORKFLOW["jobs"]["stage"]["strategy"]["matrix"]["stage"]

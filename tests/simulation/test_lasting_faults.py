@@ -85,12 +85,14 @@ def test_a_standby_replaces_a_leader_that_answers_but_takes_no_push_or_join(faul
 
 
 @pytest.mark.parametrize("name", ["plain/1/east-to-leader:slow", "relay/1/east-to-relay:slow"])
+@pytest.mark.integration
 def test_a_site_with_a_slow_link_is_merged_and_does_not_set_the_pace(name):
     outcome = run_case(Case.parse(name))
     assert not outcome.problems, outcome.end_state
 
 
 @pytest.mark.parametrize("link", ["leader-to-east", "east-to-leader"])
+@pytest.mark.integration
 def test_a_link_that_loses_packets_and_slows_the_rounds_is_no_healthy_state(link):
     outcome = run_case(Case.parse(f"plain/2/{link}:lossy"))
     assert "warnings: LINK_SLOW" in outcome.end_state

@@ -22,6 +22,8 @@ from diloco_fleet.run_files import read_fleet
 from learner_client.launcher.attempt import Attempt, AttemptProgress
 from tests.support.fleet.shell_fleet import SERVES, ShellFleet, gone, once
 
+pytestmark = pytest.mark.integration
+
 
 def record(kind, **values):
     return f"echo '{json.dumps({'kind': kind, **values})}' >> metrics/{{name}}.jsonl; "

@@ -17,6 +17,8 @@ from diloco_fleet.run_files import read_fleet
 from tests.support.fleet.shell_fleet import FINISHES, SERVES, ShellFleet, gone, once
 from tests.support.messages import mentions
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def fleet(tmp_path: Path) -> Iterator[ShellFleet]:

@@ -23,7 +23,7 @@ from tests.support.synchronizer.fake_learner import serving
 from tests.support.synchronizer.shard_kit import running
 from tests.support.synchronizer.store_in_memory import StoreInMemory
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.asyncio, pytest.mark.integration]
 
 
 async def trained(fleet, folder, num_rounds=6, **options):
@@ -48,7 +48,6 @@ async def test_a_stopped_fleet_keeps_its_optimizer_state(tmp_path, caplog, name)
     assert "FRESH_STATE" not in caplog.text
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize(
     ("peer_mode", "mode", "source"),
     [

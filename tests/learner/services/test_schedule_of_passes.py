@@ -17,6 +17,8 @@ from learner_client.services.spans import find_end
 from tests.support.learner.learner_kit import descend, flat, make_model
 from tests.support.learner.published_kit import synchronizer
 
+pytestmark = pytest.mark.integration
+
 NUM_BATCHES = 40
 NUM_EPOCHS = 3
 NUM_STEPS = NUM_BATCHES * NUM_EPOCHS

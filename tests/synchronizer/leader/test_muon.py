@@ -12,7 +12,7 @@ from decoupled_diloco.outer.optimizers import isoloco_wide
 from tests.support.synchronizer.branch_kit import settings
 from tests.support.synchronizer.shard_kit import running
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.asyncio, pytest.mark.integration]
 
 NUM_ROUNDS = 4
 LINE = "Muon flattens the steps"
