@@ -91,7 +91,8 @@ def test_the_wheel_merges_without_any_program_or_writable_cache(wheel, tmp_path)
     libraries = os.pathsep.join(x for x in sys.path if x.endswith("-packages"))
     variables = caches | {"PATH": "", "PYTHONPATH": libraries, "NUMBA_DISABLE_JIT": "1"}
     done = python("-S", "-c", MERGE, cwd=tmp_path, **variables)
-    assert (done.returncode, done.stderr) == (0, "")
+    warning = "every start compiles the kernels again; set XDG_CACHE_HOME to a writable folder\n"
+    assert (done.returncode, done.stderr) == (0, warning)
     origin, merged = done.stdout.splitlines()
     assert Path(origin).is_relative_to(tmp_path)
     assert merged == "[4.0, 5.0, 0.0]"

@@ -5,6 +5,7 @@ import math
 import os
 from collections.abc import AsyncIterator
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import pytest_asyncio
@@ -13,7 +14,7 @@ from decoupled_diloco.errors import Reason
 from decoupled_diloco.v1 import admin_pb2, types_pb2
 from decoupled_diloco.v1.shard_pb2 import ShardInfo
 from synchronizer_server.http import facts
-from synchronizer_server.http.history import History, HistoryView
+from synchronizer_server.http.history import History
 from tests.support.programs import report_missing
 from tests.support.synchronizer.browser import NAMES, Tab, browsing, find_chromium
 from tests.support.synchronizer.calls import WEB, train_with, wish_for
@@ -382,7 +383,7 @@ async def test_a_frame_that_cannot_be_rendered_is_reported(
         await tab.open(viewer.page.url)
         await tab.until(shows("#connection", "live"))
         (a,) = await fleet.seeded("learner-0")
-        monkeypatch.setattr(History, "view", lambda _: HistoryView(events=(), shares=None))
+        monkeypatch.setattr(History, "view", lambda _: SimpleNamespace(events=(), shares=None))
         await tab.until(shows("#connection", "part of the status cannot be shown"))
         await a.turn()
         await tab.until("document.querySelector('#step').textContent === '1'")
