@@ -120,7 +120,7 @@ class Cluster:
         return bool(self.call("POST", "selfsubjectaccessreviews", body)["status"].get("allowed"))
 
     def refusal(self, rights: Iterable[str], remedy: str = "see k8s/examples/chaos") -> str:
-        """Names those of the rights that `may` denies; empty if there are none."""
+        """Names the rights that `may` denies; empty if there are none."""
         lacking = ", ".join(right for right in rights if not self.may(right))
         return lacking and f"no permission to {lacking} in {self.where}; {remedy}"
 

@@ -58,7 +58,8 @@ def recognize(
     Unless the result is None, ``epochs.advance`` or ``epochs.give_up`` must follow. A position
     ``is_inherited`` if it is from the run of which this one is a branch.
     """
-    start, place = position.start, position.place
+    start = position.start
+    place = position.place
     # A loader that has changed, or cannot be compared, likely has only the last step's data.
     is_current = not position.is_idle
     if not epochs.can_reach(place.epoch):
