@@ -411,7 +411,7 @@ def open_channel(
     """Opens a channel; it connects when it is first used, and reconnects by itself.
 
     It keeps the current credentials; see `RotatingConnection`. ``purpose`` and ``receive_bytes``
-    are those of `channel_options`.
+    go to `channel_options`.
 
     Raises:
         UsageError: CONFIG_INVALID for a malformed address, CONFIG_CONFLICT for remote plaintext.

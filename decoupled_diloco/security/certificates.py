@@ -167,7 +167,7 @@ def issue_server(
 ) -> KeyPair:
     """Issues a certificate for a server that is no peer, such as Redis: it names no role.
 
-    The arguments and errors are those of `certify`.
+    It takes the same arguments as `certify`, and raises the same errors.
     """
     # Also valid for clients, because the server's health check presents the same certificate.
     usages = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]

@@ -190,7 +190,7 @@ def resolve_groups(
     If one target of a group has no match, the whole group is empty. A partial group would be a
     smaller fault than planned.
 
-    The other arguments are those of `resolve_target`.
+    See `resolve_target` for the other arguments.
     """
     found: list[dict[int, tuple[str, ...]]] = [{} for _ in groups]
     taken: set[str] = set()
