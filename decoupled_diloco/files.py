@@ -16,31 +16,30 @@ NO_ROOM: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 
 
 @contextmanager
-def storage_errors(path: Path, doing: str) -> Iterator[None]:
+def storage_errors(path: Path, doing: str = "using", *, num_bytes: int = 0) -> Iterator[None]:
     """Turns an OSError raised inside into one clear error that names ``path``.
 
     Args:
         path: the file or folder being accessed.
         doing: the operation, such as "writing".
+        num_bytes: size of the attempted write, if it is known.
 
     Raises:
-        DilocoError: DISK_FULL without space or quota, else STORAGE_FAILED.
+        DilocoError: DISK_FULL for one of `NO_ROOM`, else STORAGE_FAILED.
     """
     try:
         yield
     except OSError as error:
+        why = error.strerror or error
         if error.errno in NO_ROOM:
+            needed = f" for {num_bytes} bytes" if num_bytes else ""
+            message = f"no room{needed} at {path} ({why}); free some space or raise the quota there"
             raise DilocoError(
-                Reason.DISK_FULL,
-                f"no space left {doing} {path}; free some space or choose another folder",
-                path=path,
+                Reason.DISK_FULL, message, path=path, needed_bytes=num_bytes
             ) from error
-        remedy = open_files.remedy_for(error) or "check the path and its permissions"
-        raise DilocoError(
-            Reason.STORAGE_FAILED,
-            f"{doing} {path} failed: {error.strerror or error}; {remedy}",
-            path=path,
-        ) from error
+        remedy = open_files.remedy_for(error) or "check the path, its permissions and its disk"
+        message = f"{doing} {path} failed: {why}; {remedy}"
+        raise DilocoError(Reason.STORAGE_FAILED, message, path=path) from error
 
 
 def make_private_folder(path: Path) -> None:

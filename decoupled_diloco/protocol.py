@@ -40,16 +40,11 @@ class ProtocolRange:
 
     Attributes:
         oldest: the oldest of them; on the wire `protocol_version`.
-        newest: the newest of them.
+        newest: the newest of them; on the wire `newest_protocol_version`.
     """
 
     oldest: int
     newest: int
-
-    @property
-    def newest_on_wire(self) -> int:
-        """The value of `newest_protocol_version`: 0 if the range holds only one version."""
-        return self.newest if self.newest > self.oldest else 0
 
     def __str__(self) -> str:
         if self.oldest == self.newest:
@@ -80,27 +75,20 @@ def protocol_range(oldest: int, newest: int) -> ProtocolRange:
     return ProtocolRange(oldest, newest or oldest)
 
 
-def agreed(mine: ProtocolRange, theirs: ProtocolRange) -> int | None:
-    """Returns the newest version that both support, or None."""
-    newest = min(mine.newest, theirs.newest)
-    return newest if newest >= max(mine.oldest, theirs.oldest) else None
-
-
-def agree(theirs: ProtocolRange, *, us: str, them: str, mine: ProtocolRange | None = None) -> int:
-    """Returns the version to use with a peer.
+def agree(theirs: ProtocolRange, *, us: str, them: str) -> int:
+    """Returns the newest version that both this process and a peer support.
 
     Args:
         theirs: the peer's versions.
         us: name of this process in error messages, such as "the synchronizer".
         them: name of the peer in error messages, such as "the learner".
-        mine: this process's versions; defaults to `ours`.
 
     Raises:
         DilocoError: PROTOCOL_MISMATCH, with both ranges and which side to upgrade first.
     """
-    mine = mine or ours()
-    version = agreed(mine, theirs)
-    if version is None:
+    mine = ours()
+    version = min(mine.newest, theirs.newest)
+    if version < max(mine.oldest, theirs.oldest):
         behind = them if theirs.newest < mine.newest else us
         raise DilocoError(
             Reason.PROTOCOL_MISMATCH,

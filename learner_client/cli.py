@@ -120,7 +120,7 @@ def _load[T](
 
 def _begin(log_format: str, process: str) -> None:
     tune_allocator()
-    configure_logging(log_format="json" if log_format == "json" else "text", process=process)
+    configure_logging(log_format=log_format, process=process)
 
 
 @cli_errors

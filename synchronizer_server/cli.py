@@ -16,8 +16,7 @@ import click
 
 from decoupled_diloco import fault_points
 from decoupled_diloco.config.fields import Group
-from decoupled_diloco.config.flags import CONTEXT_SETTINGS
-from decoupled_diloco.config.help import GroupedCommand, GroupedOption
+from decoupled_diloco.config.flags import CONTEXT_SETTINGS, GroupedCommand, GroupedOption
 from decoupled_diloco.config.loading import Loaded, cli_errors, click_options, load_settings
 from decoupled_diloco.config.text_files import read_text
 from decoupled_diloco.errors import EXIT_OK, DilocoError, Reason, UsageError
@@ -82,9 +81,7 @@ def serve(config_file: Path | None, trainer_json_file: Path | None, **flags: obj
                 f"--trainer-json-file {trainer_json_file} cannot be read: {error}",
             ) from error
     settings = _load(ServerSettings, "synchronizer", flags, config_file).value
-    configure_logging(
-        log_format="json" if settings.log_format == "json" else "text", process="synchronizer"
-    )
+    configure_logging(log_format=settings.log_format, process="synchronizer")
     try:
         return _serve(settings, flags, config_file)
     except DilocoError as error:
@@ -131,9 +128,7 @@ def shard(config_file: Path | None, **flags: object) -> int:
     from synchronizer_server.server import serve_shard
 
     settings = _load(ServerSettings, "synchronizer", flags, config_file).value
-    configure_logging(
-        log_format="json" if settings.log_format == "json" else "text", process="shard"
-    )
+    configure_logging(log_format=settings.log_format, process="shard")
     gc.freeze()
     with asyncio.Runner(loop_factory=loop_factory()) as runner:
         return runner.run(serve_shard(settings))

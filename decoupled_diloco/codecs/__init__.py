@@ -3,12 +3,15 @@
 from decoupled_diloco.codecs.base import (
     AUTO,
     AUTO_CODECS,
+    MAX_PARTS,
     Codec,
     Payload,
     check_codecs,
     codec_in_force,
     codec_names,
+    cut_payload,
     get_codec,
+    join_payloads,
 )
 from decoupled_diloco.codecs.chunks import (
     CHUNK_BYTES,
@@ -20,7 +23,6 @@ from decoupled_diloco.codecs.chunks import (
     iter_chunks,
     payload_digest,
 )
-from decoupled_diloco.codecs.parts import MAX_PARTS, cut_payload, join_payloads
 
 __all__ = [
     "AUTO",

@@ -1,10 +1,18 @@
-"""The codecs and their names."""
+"""The codecs, their names, and the parts into which a payload can be cut.
+
+Codecs work block by block, and a part holds whole slabs, which hold whole blocks. Joining parts
+that were encoded separately therefore gives the same scales and codes as encoding the whole vector.
+"""
 
 import difflib
 import re
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
+import numpy as np
+
+from decoupled_diloco import kernels, memory
 from decoupled_diloco.codecs import zstd
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.kernels import Coded, Floats, Format, Kind, Sum, Vector
@@ -16,6 +24,9 @@ Payload = bytes | memoryview
 AUTO: Final = "auto"
 AUTO_CODECS: Final = ("bf16", "int8", "int4", "int4+zstd", "int2")
 """The codecs that a synchronizer chooses from for ``auto``, from most exact to smallest."""
+
+MAX_PARTS: Final = 1024
+"""Limit on the parts of one payload."""
 
 BLOCK_SIZES: Final = (16, 32, 64, 128, 256, 512, 1024)
 DEFAULT_BLOCK_SIZE: Final = 128
@@ -165,3 +176,35 @@ def codec_in_force(setting: str, chosen: str = "") -> str:
     if setting != AUTO:
         return setting
     return chosen if chosen in AUTO_CODECS else AUTO_CODECS[0]
+
+
+def cut_payload(codec: Codec, vector: Coded, *, compress: bool = False) -> Payload:
+    """Returns the payload of a vector that `Coded.within` has cut from a longer one."""
+    if len(vector.buffers.scales):
+        return _joined(codec, [vector], compress=compress)
+    return codec.pack(vector.buffers.codes, len(vector), compress=compress)
+
+
+def join_payloads(
+    codec: Codec, parts: Sequence[tuple[Payload, int]], *, compress: bool = False
+) -> Payload:
+    """Returns the payload of consecutive parts, each given with its number of elements.
+
+    A single part is returned as it is.
+
+    Raises:
+        DilocoError: as `Codec.view`.
+    """
+    if len(parts) == 1:
+        return parts[0][0]
+    return _joined(codec, [codec.view(*part) for part in parts], compress=compress)
+
+
+def _joined(codec: Codec, vectors: Sequence[Coded], *, compress: bool) -> Payload:
+    size = sum(map(len, vectors))
+    plain = memory.empty(codec.format.num_bytes(size), np.uint8).data
+    at = 0
+    for data in (*(x.buffers.scales for x in vectors), *(x.buffers.codes for x in vectors)):
+        kernels.copy(data, plain[at : at + len(data)])
+        at += len(data)
+    return codec.pack(plain, size, compress=compress)

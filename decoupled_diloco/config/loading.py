@@ -32,8 +32,7 @@ from decoupled_diloco.config.fields import (
     toml_value,
     with_unit,
 )
-from decoupled_diloco.config.flags import INTEGER, SECONDS
-from decoupled_diloco.config.help import GroupedOption
+from decoupled_diloco.config.flags import INTEGER, SECONDS, GroupedOption
 from decoupled_diloco.config.names import NAMES
 from decoupled_diloco.config.text_files import parse_toml, read_text
 from decoupled_diloco.errors import EXIT_USAGE, DilocoError, Reason, UsageError

@@ -1,18 +1,24 @@
 """The class from which every outer optimizer derives. See docs/outer-optimizers.md."""
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Generator, Mapping, Sequence
 from dataclasses import dataclass
 from types import MappingProxyType
 from typing import ClassVar, NamedTuple
 
 from decoupled_diloco.errors import Reason, UsageError
-from decoupled_diloco.kernels import Floats, Sum, Units, Vector
+from decoupled_diloco.kernels import Doubles, Floats, Sum, Units, Vector
 from decoupled_diloco.layout import Piece
-from decoupled_diloco.outer.measuring import Measuring
 from decoupled_diloco.outer.state import MAX_EXTRA, FragmentState, are_extra_names
 from decoupled_diloco.outer_registry import load_optimizer
 from decoupled_diloco.settings import RunSettings
+
+type Measuring[T] = Generator[Sum, Doubles, T]
+"""A computation that runs alike on a whole fragment, and on the range of a shard.
+
+Only norms need data from outside a range. It therefore yields a `Sum`, and is sent the norms of
+that sum's units over the whole fragment.
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -209,3 +215,19 @@ class OuterOptimizer:
     def has_step(cls) -> bool:
         """Whether it overrides `step`."""
         return next(x for x in cls.__mro__ if "step" in vars(x)) is not OuterOptimizer
+
+
+def measured[T](result: T | Measuring[T]) -> Measuring[T]:
+    """Completes the call of a hook, which is a generator only if it needs norms."""
+    return (yield from result) if isinstance(result, Generator) else result
+
+
+def locally[T](computation: Measuring[T]) -> T:
+    """Runs a computation on whole fragments, and returns its result."""
+    try:
+        wanted = next(computation)
+        while True:
+            wanted = computation.send(wanted.norms())
+    except StopIteration as end:
+        result: T = end.value
+        return result

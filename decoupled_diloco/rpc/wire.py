@@ -1,5 +1,6 @@
 """Converts between protobuf messages and values, and validates incoming ones."""
 
+import math
 from collections.abc import Iterable, Mapping
 from typing import Final
 
@@ -7,7 +8,10 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Layout, Role, TensorSpec
 from decoupled_diloco.protocol import ours
 from decoupled_diloco.v1 import admin_pb2, types_pb2
+from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.values.counts import MAX_COUNT
+from decoupled_diloco.values.curves import Curve, Curves, Point
+from decoupled_diloco.values.data_sources import DataSource, check_seed
 from decoupled_diloco.values.versions import DIGEST_BYTES, Incarnation, Version
 
 INNER_STATE_CODEC: Final = "safetensors"
@@ -50,7 +54,7 @@ def run_request(waiting_learner_id: str = "") -> admin_pb2.GetRunRequest:
     """Returns a request for the run's description, with the protocol versions that we speak."""
     return admin_pb2.GetRunRequest(
         protocol_version=ours().oldest,
-        newest_protocol_version=ours().newest_on_wire,
+        newest_protocol_version=ours().newest,
         waiting_learner_id=waiting_learner_id,
     )
 
@@ -130,3 +134,89 @@ def tensors_to(tensors: Iterable[TensorSpec]) -> list[types_pb2.TensorSpec]:
         )
         for t in tensors
     ]
+
+
+def curves_to(curves: Curves) -> admin_pb2.Curves:
+    """Returns the message."""
+    return admin_pb2.Curves(
+        losses=_points_to(curves.training),
+        evaluations=[
+            admin_pb2.Curve(name=k, points=_points_to(x)) for k, x in curves.evaluations.items()
+        ],
+        restored_term=curves.restored_term,
+        chronicle=curves.chronicle,
+    )
+
+
+def curves_from(message: admin_pb2.Curves) -> Curves:
+    """Returns the curves of a message, without any that has no points."""
+    training = [*map(_point_from, message.losses)]
+    return Curves(
+        restored_term=message.restored_term,
+        chronicle=message.chronicle,
+        losses=tuple(x for x in training if not math.isnan(x.value)),
+        gaps=tuple(x for x in training if math.isnan(x.value)),
+        evaluations={
+            x.name: tuple(map(_point_from, x.points)) for x in message.evaluations if x.points
+        },
+    )
+
+
+def _points_to(curve: Curve) -> list[admin_pb2.CurvePoint]:
+    return [
+        admin_pb2.CurvePoint(global_step=x.global_step, num_tokens=x.num_tokens, value=x.value)
+        for x in curve
+    ]
+
+
+def _point_from(message: admin_pb2.CurvePoint) -> Point:
+    return Point(message.global_step, message.num_tokens, message.value)
+
+
+def source_to(source: DataSource) -> pb.DataSource:
+    """Returns the message of a source."""
+    return pb.DataSource(
+        name=source.name,
+        length=source.length,
+        seed=source.seed,
+        block_size=source.block_size,
+        open_blocks=source.open_blocks,
+        growth=[pb.SourceGrowth(position=at, length=length) for at, length in source.growth],
+        given_name=source.given_name,
+        fingerprint=source.fingerprint,
+        set_aside=[pb.DataLease(start=start, stop=stop) for start, stop in source.set_aside],
+        suspects=[pb.DataLease(start=start, stop=stop) for start, stop in source.suspects],
+        is_trained=source.num_merged > 0,
+        num_merged=source.num_merged,
+        may_grow=source.may_grow,
+    )
+
+
+def source_from(message: pb.DataSource) -> DataSource:
+    """Reads a source. Raises MALFORMED if it is invalid."""
+    source = DataSource(
+        name=message.name,
+        length=message.length,
+        seed=message.seed,
+        block_size=message.block_size,
+        open_blocks=message.open_blocks,
+        growth=tuple((x.position, x.length) for x in message.growth),
+        given_name=message.given_name,
+        fingerprint=message.fingerprint,
+        set_aside=tuple((x.start, x.stop) for x in message.set_aside),
+        suspects=tuple((x.start, x.stop) for x in message.suspects),
+        num_merged=max(message.num_merged, message.is_trained),
+        may_grow=message.may_grow,
+    )
+    try:
+        return source.check()
+    except ValueError as error:
+        raise malformed(str(error)) from error
+
+
+def seed_from(text: str) -> str:
+    """Reads a shuffle seed, which may be empty. Raises MALFORMED if it is invalid."""
+    try:
+        return check_seed(text)
+    except ValueError as error:
+        raise malformed(str(error)) from error

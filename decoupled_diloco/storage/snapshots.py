@@ -1,4 +1,4 @@
-"""Names of snapshots and of the files in them."""
+"""Names of snapshots and of the files in them, and the marks of discarded ones."""
 
 import contextlib
 import hashlib
@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Final, Self
 
 from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.files import fsync_path, storage_errors
 from decoupled_diloco.storage import objects, store_format
 from decoupled_diloco.storage.named_files import NAMED_FILE
 from decoupled_diloco.storage.range_files import WHOLE, RangeFile
@@ -23,6 +24,16 @@ USED_SUFFIX: Final = ".used"
 
 DONATING: Final = "it is sending its state to a peer"
 """Why a manifest omits a learner whose memory holds a copy for a starting one. That is no fault."""
+
+MARK_SUFFIX: Final = ".discarded"
+"""Ends the name of a *mark*: an empty file in a snapshot whose rounds a restore has discarded.
+
+It lies in the snapshot's own folder, so it outlives the store. Its name gives the line of the run
+that went back (see `line_of`), because the rollback of a copy must not discard anything for an
+original that is still training.
+"""
+
+_MARK: Final = re.compile(r"line-([0-9]+)" + re.escape(MARK_SUFFIX))
 
 _TERMS_PER_LINE: Final = 10_000
 _NUM_LINES: Final = 100
@@ -147,3 +158,44 @@ def part_name(learner_id: str) -> str:
     if len(name) > _MAX_NAME:
         name = f"{name[:_MAX_NAME]}-{hashlib.sha256(learner_id.encode()).hexdigest()}"
     return name + ".safetensors"
+
+
+def read_marks(snapshot: Path | Url) -> frozenset[int]:
+    """Returns the lines that have discarded a snapshot. Raises the errors of its storage."""
+    if isinstance(snapshot, Url):
+        names = list(objects.sizes(snapshot))
+    else:
+        with storage_errors(snapshot, "reading"):
+            try:
+                names = [path.name for path in snapshot.iterdir()]
+            except FileNotFoundError:  # A running leader has just pruned it.
+                names = []
+    return frozenset(int(match[1]) for name in names if (match := _MARK.fullmatch(name)))
+
+
+def write_mark(snapshot: Path | Url, line: int) -> None:
+    """Records durably that a line has discarded a snapshot. Raises the errors of its storage."""
+    mark = _mark_of(snapshot, line)
+    if isinstance(mark, Url):
+        objects.write(mark, [b""])
+        return
+    with storage_errors(mark, "writing"):
+        mark.touch()
+        fsync_path(mark.parent)
+
+
+def remove_mark(snapshot: Path | Url, line: int) -> None:
+    """Undoes `write_mark`. Without such a mark, it needs no permission to write."""
+    if line not in read_marks(snapshot):
+        return
+    mark = _mark_of(snapshot, line)
+    if isinstance(mark, Url):
+        objects.remove([mark])
+        return
+    with storage_errors(mark, "writing"):
+        mark.unlink(missing_ok=True)
+        fsync_path(mark.parent)
+
+
+def _mark_of(snapshot: Path | Url, line: int) -> Path | Url:
+    return snapshot / f"line-{line}{MARK_SUFFIX}"

@@ -10,41 +10,33 @@ import sys
 import time
 from datetime import UTC, datetime
 from functools import partial
-from typing import Final, Literal, TextIO
+from typing import Final, TextIO
 
 from decoupled_diloco.errors import Reason
 from decoupled_diloco.spool import Spool, write_all
 
-LogFormat = Literal["text", "json"]
-LOG_FORMATS: Final[tuple[LogFormat, ...]] = ("text", "json")
+LOG_FORMATS: Final = ("text", "json")
 """The formats of ``--log-format``."""
 
 _OWN_FIELDS: Final = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime", "taskName"}
 
 
-def extra_fields(record: logging.LogRecord) -> dict[str, object]:
-    """The facts that were logged with ``extra=``, in the order given."""
-    return {key: value for key, value in vars(record).items() if key not in _OWN_FIELDS}
+class _Formatter(logging.Formatter):
+    """Writes a record as one line, with its time in UTC and the fields given as ``extra``."""
 
-
-def _time_of(record: logging.LogRecord) -> datetime:
-    return datetime.fromtimestamp(record.created, tz=UTC)
-
-
-class JsonFormatter(logging.Formatter):
-    """One JSON object per line: time, level, logger, process, message, the extra fields.
-
-    An extra field never replaces one of ours. A traceback goes into ``exception``.
-    """
-
-    def __init__(self, process: str) -> None:
+    def __init__(self, log_format: str, process: str) -> None:
         super().__init__()
+        self._write = self._as_json if log_format == "json" else self._as_text
         self._process = process
 
     def format(self, record: logging.LogRecord) -> str:
-        """Formats one record."""
+        extra = {key: value for key, value in vars(record).items() if key not in _OWN_FIELDS}
+        return self._write(record, datetime.fromtimestamp(record.created, UTC), extra)
+
+    def _as_json(self, record: logging.LogRecord, at: datetime, extra: dict[str, object]) -> str:
+        """An extra field never replaces one of ours. A traceback goes into ``exception``."""
         fields: dict[str, object] = {
-            "time": _time_of(record).isoformat(timespec="milliseconds"),
+            "time": at.isoformat(timespec="milliseconds"),
             "level": record.levelname,
             "logger": record.name,
             "process": self._process,
@@ -53,22 +45,14 @@ class JsonFormatter(logging.Formatter):
         if record.exc_info:
             fields["exception"] = self.formatException(record.exc_info)
         # First for the order of the keys, last so that ours win.
-        return json.dumps(fields | extra_fields(record) | fields, default=str)
+        return json.dumps(fields | extra | fields, default=str)
 
-
-class TextFormatter(logging.Formatter):
-    """``12:34:56.789 I process message key=value ...`` in UTC; a traceback follows on own lines."""
-
-    def __init__(self, process: str) -> None:
-        super().__init__()
-        self._process = process
-
-    def format(self, record: logging.LogRecord) -> str:
-        """Formats one record."""
-        clock = _time_of(record).strftime("%H:%M:%S.%f")[:-3]
+    def _as_text(self, record: logging.LogRecord, at: datetime, extra: dict[str, object]) -> str:
+        """``12:34:56.789 I process message key=value ...``; a traceback follows on own lines."""
+        clock = at.strftime("%H:%M:%S.%f")[:-3]
         message = record.getMessage().replace("\r", "\\r").replace("\n", "\\n")
         line = f"{clock} {record.levelname[:1]} {self._process} {message}"
-        for key, value in extra_fields(record).items():
+        for key, value in extra.items():
             text = str(value)
             quoted = not text or any(c.isspace() or c in '"=' for c in text)
             line += f" {key}={json.dumps(text, ensure_ascii=False) if quoted else text}"
@@ -96,33 +80,21 @@ def _standard_error() -> TextIO | _SpooledOutput:
         return sys.stderr
 
 
-def configure_logging(
-    *,
-    log_format: LogFormat = "text",
-    level: int | str = logging.INFO,
-    process: str,
-    stream: TextIO | None = None,
-) -> None:
-    """Sends all logs of this process to a stream; for entry points only.
+def configure_logging(*, log_format: str = "text", process: str) -> None:
+    """Sends all logs of this process, from INFO up, to stderr; for entry points only.
 
     Args:
-        log_format: "text" or "json".
-        level: lowest level that is shown.
+        log_format: one of `LOG_FORMATS`.
         process: name of this process in every line, for example "learner-0".
-        stream: where the lines go; stderr where None.
     """
-    handler = logging.StreamHandler(stream if stream is not None else _standard_error())
-    formatter = JsonFormatter if log_format == "json" else TextFormatter
-    handler.setFormatter(formatter(process))
-    root = logging.getLogger()
-    for old in root.handlers[:]:
-        root.removeHandler(old)
-    root.addHandler(handler)
-    root.setLevel(level)
+    handler = logging.StreamHandler(_standard_error())
+    handler.setFormatter(_Formatter(log_format, process))
+    logging.root.handlers[:] = [handler]
+    logging.root.setLevel(logging.INFO)
     # The S3 client logs at INFO where it found each setting, and request headers at DEBUG.
     # Numba logs each instruction that it compiles.
     for name in ("botocore", "aiobotocore", "numba"):
-        logging.getLogger(name).setLevel(max(root.level, logging.WARNING))
+        logging.getLogger(name).setLevel(logging.WARNING)
     logging.captureWarnings(capture=True)
 
 

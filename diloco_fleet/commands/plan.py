@@ -19,7 +19,7 @@ from rich.table import Column, Table
 
 from decoupled_diloco import open_files
 from decoupled_diloco.config.fields import settings_of, with_unit
-from decoupled_diloco.config.help import GroupedCommand
+from decoupled_diloco.config.flags import GroupedCommand
 from decoupled_diloco.config.loading import click_options, load_settings
 from decoupled_diloco.config.spellings import DAY_S, TIME, TOKENS
 from decoupled_diloco.errors import Reason, UsageError

@@ -105,9 +105,7 @@ def command(
         settings = load_settings(
             ServerSettings, flags=flags, environ=environ, defaults=defaults
         ).value
-        configure_logging(
-            log_format="json" if settings.log_format == "json" else "text", process="relay"
-        )
+        configure_logging(log_format=settings.log_format, process="relay")
         gc.freeze()
         check_site(site)
         if join_code:

@@ -17,8 +17,7 @@ from rich.console import Console
 
 from decoupled_diloco import presence
 from decoupled_diloco.config.fields import Group, settings_of
-from decoupled_diloco.config.flags import INTEGER
-from decoupled_diloco.config.help import GroupedCommand, GroupedOption
+from decoupled_diloco.config.flags import INTEGER, GroupedCommand, GroupedOption
 from decoupled_diloco.config.loading import click_options
 from decoupled_diloco.errors import EXIT_OK, DilocoError, Reason, UsageError
 from decoupled_diloco.files import make_private_folder, storage_errors

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from decoupled_diloco import presence
 from decoupled_diloco.errors import DilocoError, Reason
-from decoupled_diloco.rpc.curves import curves_from
+from decoupled_diloco.rpc.wire import curves_from
 from decoupled_diloco.v1 import admin_pb2
 from decoupled_diloco.values.curves import Curves
 from diloco_fleet.admin.status import LEADING, StatusClient

@@ -19,10 +19,9 @@ from decoupled_diloco.storage import records
 from decoupled_diloco.storage import store_format as names
 from decoupled_diloco.storage.buffer_sets import BufferSet
 from decoupled_diloco.storage.cuts import StoredCut
-from decoupled_diloco.storage.discard_marks import read_marks
 from decoupled_diloco.storage.records import RecordFile, StoredRound
 from decoupled_diloco.storage.run_identity import description_file, uid_at, uid_of
-from decoupled_diloco.storage.snapshots import MANIFEST, names_among, pending_restore
+from decoupled_diloco.storage.snapshots import MANIFEST, names_among, pending_restore, read_marks
 from decoupled_diloco.values.urls import Url
 from decoupled_diloco.values.versions import Version
 from learner_client.model.vector_file import VectorFile

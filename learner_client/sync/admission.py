@@ -16,7 +16,6 @@ from decoupled_diloco.compat.wire import with_flags
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Layout
 from decoupled_diloco.protocol import FIRST_WITH_MEETINGS, answered, ours
-from decoupled_diloco.rpc.data_sources import source_from
 from decoupled_diloco.rpc.frozen import frozen_to
 from decoupled_diloco.rpc.settings_proto import settings_from_proto
 from decoupled_diloco.rpc.wire import (
@@ -25,6 +24,7 @@ from decoupled_diloco.rpc.wire import (
     incarnation_to,
     malformed,
     run_request,
+    source_from,
     tensors_to,
 )
 from decoupled_diloco.settings import RunSettings
@@ -141,7 +141,7 @@ class Admission:
         last_grant = self._link.exchange.last_grant
         return synchronizer_pb2.JoinRequest(
             protocol_version=ours().oldest,
-            newest_protocol_version=ours().newest_on_wire,
+            newest_protocol_version=ours().newest,
             run_id=identity.run_id or ("" if last_grant is None else last_grant.settings.run_id),
             learner_id=identity.learner_id,
             request_id=self._request_id,

@@ -7,7 +7,7 @@ only this module fills. A step report needs them, and a leader of release 0.8.0 
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
-from decoupled_diloco.rpc.data_sources import source_from, source_to
+from decoupled_diloco.rpc.wire import source_from, source_to
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.values.data_sources import UNNAMED, DataSource, LeasePlaces
 from decoupled_diloco.values.packed_places import PackedPlaces

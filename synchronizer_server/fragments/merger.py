@@ -19,7 +19,7 @@ from decoupled_diloco.kernels import Coded, Doubles, Floats, Format, Kind, Sum, 
 from decoupled_diloco.layout import Layout, Role, Share
 from decoupled_diloco.outer import FragmentState, OuterOptimizer, OuterSettings, OuterStep, Push
 from decoupled_diloco.outer.matrices import MatrixWork, lookup_tables, matrices_in, of_vocabulary
-from decoupled_diloco.outer.measuring import Measuring, locally, measured
+from decoupled_diloco.outer.optimizer import Measuring, locally, measured
 from decoupled_diloco.outer.step import Rule
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage.fragment_files import LogEntry, checksum_of

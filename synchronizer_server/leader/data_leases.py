@@ -4,8 +4,7 @@ import dataclasses
 from collections.abc import Iterable
 
 from decoupled_diloco.errors import DilocoError, Reason
-from decoupled_diloco.rpc.data_sources import source_to
-from decoupled_diloco.rpc.wire import incarnation_from, malformed
+from decoupled_diloco.rpc.wire import incarnation_from, malformed, source_to
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.values.data_sources import DataSource, check_num_sources

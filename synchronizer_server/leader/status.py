@@ -70,7 +70,7 @@ def status_message(
         replication=None if engine.deps.replicas is None else _replication(engine.deps.replicas),
         data=data_status(engine),
         shards=shard_statuses(engine.deps.shards),
-        newest_protocol_version=ours().newest_on_wire,
+        newest_protocol_version=ours().newest,
         warnings=engine.deps.warnings.to_messages(),
         sites=_sites(engine),
         curves=engine.curves.sketch(),

@@ -20,7 +20,7 @@ import numpy as np
 
 from decoupled_diloco.kernels import Doubles, Sum, Term, Units, Vector
 from decoupled_diloco.layout import Piece
-from decoupled_diloco.outer.measuring import Measuring, locally
+from decoupled_diloco.outer.optimizer import Measuring, locally
 
 MIN_DIRECTION: Final = 1e-6
 """Mean direction below which contributors cancel and are averaged instead."""

@@ -14,10 +14,10 @@ from typing import Any
 
 from decoupled_diloco import presence
 from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.files import storage_errors
 from decoupled_diloco.recipes import recipe_of_branch
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage import objects
-from decoupled_diloco.storage.discard_marks import MARK_SUFFIX
 from decoupled_diloco.storage.run_identity import (
     INHERITED_TOKENS_KEY,
     Parent,
@@ -27,7 +27,7 @@ from decoupled_diloco.storage.run_identity import (
     parent_of,
     uid_of,
 )
-from decoupled_diloco.storage.snapshots import MANIFEST, USED_SUFFIX, SnapshotName
+from decoupled_diloco.storage.snapshots import MANIFEST, MARK_SUFFIX, USED_SUFFIX, SnapshotName
 from decoupled_diloco.storage.store_format import RUN_FILE, record_name
 from decoupled_diloco.values.urls import Url
 from synchronizer_server.core.records import RoundRecord
@@ -46,7 +46,7 @@ from synchronizer_server.store.envelope import (
     encode_record,
     encode_run,
 )
-from synchronizer_server.store.files import make_directory, storage_errors, sync_path, write_blocks
+from synchronizer_server.store.files import make_directory, sync_path, write_blocks
 from synchronizer_server.store.paths import SNAPSHOTS, StorePaths, listing
 from synchronizer_server.store.run_layout import recipe_values
 

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.files import storage_errors
 from decoupled_diloco.storage import objects
 from decoupled_diloco.storage.records import DAMAGE
 from decoupled_diloco.storage.snapshots import SnapshotName
@@ -31,7 +32,7 @@ from synchronizer_server.settings import ServerSettings
 from synchronizer_server.stats.run_warnings import RunWarnings
 from synchronizer_server.store.disk import DiskStore
 from synchronizer_server.store.envelope import decode_run
-from synchronizer_server.store.files import read_if_exists, storage_errors, write_durably
+from synchronizer_server.store.files import read_if_exists, write_durably
 from synchronizer_server.store.lineage import last_record_without
 from synchronizer_server.store.paths import StorePaths
 from synchronizer_server.store.snapshots import link_or_copy

@@ -32,17 +32,19 @@ from typing import NamedTuple
 import grpc
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.files import storage_errors
 from decoupled_diloco.rpc.channel import ADMIN_DEADLINE_S, MAX_LISTING_MESSAGE_BYTES, open_channel
 from decoupled_diloco.rpc.wire import run_request
 from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.storage import objects
-from decoupled_diloco.storage.discard_marks import remove_mark, write_mark
 from decoupled_diloco.storage.run_identity import Parent, check_own, uid_at
 from decoupled_diloco.storage.snapshots import (
     MANIFEST,
     SnapshotName,
     first_term_of_new_line,
     line_of,
+    remove_mark,
+    write_mark,
 )
 from decoupled_diloco.storage.store_format import record_name
 from decoupled_diloco.v1.admin_pb2_grpc import AdminServiceStub
@@ -62,7 +64,7 @@ from synchronizer_server.store.curves import restore_curves
 from synchronizer_server.store.cut import Cut
 from synchronizer_server.store.disk import DiskStore
 from synchronizer_server.store.envelope import decode_record
-from synchronizer_server.store.files import read_if_exists, storage_errors
+from synchronizer_server.store.files import read_if_exists
 from synchronizer_server.store.identity import StoreIdentity
 from synchronizer_server.store.paths import SNAPSHOTS, StorePaths
 from synchronizer_server.store.positions import Positions, ShardPosition

@@ -270,7 +270,7 @@ class StandbyCopy:
                 )
             ],
             versions=held_to(dict(enumerate(record.versions))) if record is not None else [],
-            newest_protocol_version=ours().newest_on_wire,
+            newest_protocol_version=ours().newest,
             shards=shard_statuses(self._resources.shards),
             health=health_to(self._judge()),
         )

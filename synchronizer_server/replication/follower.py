@@ -444,7 +444,7 @@ class Follower:
             nonce=handshake.standby_nonce,
             proof=handshake.standby_signature(self._key),
             protocol_version=spoken.oldest,
-            newest_protocol_version=spoken.newest_on_wire,
+            newest_protocol_version=spoken.newest,
             num_shards=self._fragments.num_shards,
             transfer_id=self._stripes.transfer_id,
             address=self._address,

@@ -116,7 +116,7 @@ def challenge_message(claim: Claim, nonce: bytes) -> pb.ReplicateResponse:
         claim=claim.to_proto(),
         nonce=nonce,
         protocol_version=spoken.oldest,
-        newest_protocol_version=spoken.newest_on_wire,
+        newest_protocol_version=spoken.newest,
     )
     return pb.ReplicateResponse(challenge=challenge)
 

@@ -11,10 +11,9 @@ from decoupled_diloco.compat.wire import negotiate
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Layout
 from decoupled_diloco.rpc.claims import claim_from
-from decoupled_diloco.rpc.curves import curves_to
 from decoupled_diloco.rpc.settings_proto import settings_to_proto
 from decoupled_diloco.rpc.tensor_lists import MAX_PLAIN_TENSORS, packed
-from decoupled_diloco.rpc.wire import malformed, tensors_to
+from decoupled_diloco.rpc.wire import curves_to, malformed, tensors_to
 from decoupled_diloco.storage.store_format import export_names, unshared_parameters
 from decoupled_diloco.v1 import admin_pb2 as pb
 from decoupled_diloco.v1 import admin_pb2_grpc as rpc

@@ -16,7 +16,7 @@ import numpy as np
 from decoupled_diloco.fault_points import FaultPoint, reach
 from decoupled_diloco.kernels import Doubles, Floats, Sum, Vector
 from decoupled_diloco.layout import ranges_of
-from decoupled_diloco.outer.measuring import Measuring
+from decoupled_diloco.outer.optimizer import Measuring
 from decoupled_diloco.rpc.wire import check_count, malformed, version_from
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage.range_files import Position

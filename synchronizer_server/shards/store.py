@@ -10,17 +10,13 @@ import numpy as np
 from decoupled_diloco import memory
 from decoupled_diloco.codecs import Payload
 from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.files import storage_errors
 from decoupled_diloco.layout import Share
 from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.storage.fragment_files import LogEntry
 from decoupled_diloco.storage.range_files import Position, RangeFile
 from decoupled_diloco.storage.store_format import SHARDED_FORMAT, seal, unseal
-from synchronizer_server.store.files import (
-    WriterLock,
-    make_directory,
-    storage_errors,
-    write_durably,
-)
+from synchronizer_server.store.files import WriterLock, make_directory, write_durably
 from synchronizer_server.store.paths import listing
 from synchronizer_server.store.range_log import Background, RangeLog
 from synchronizer_server.store.scrubbing import Originals

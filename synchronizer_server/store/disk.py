@@ -44,6 +44,7 @@ from typing import Final, get_args
 from decoupled_diloco import presence
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, reach
+from decoupled_diloco.files import storage_errors
 from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.storage.buffer_sets import BufferSet
 from decoupled_diloco.storage.curve_files import encode_curves, read_curve_files
@@ -84,7 +85,6 @@ from synchronizer_server.store.files import (
     make_directory,
     read_if_exists,
     replacing,
-    storage_errors,
     sync_all,
     sync_path,
     write_durably,

@@ -1,4 +1,4 @@
-"""Crash-safe file operations: atomic writes, error translation and the single writer's lock."""
+"""Crash-safe file operations: atomic writes and the single writer's lock."""
 
 import contextlib
 import os
@@ -8,9 +8,9 @@ from io import BufferedIOBase
 from pathlib import Path
 from typing import Final
 
-from decoupled_diloco import open_files, presence
+from decoupled_diloco import presence
 from decoupled_diloco.errors import DilocoError, Reason
-from decoupled_diloco.files import NO_ROOM, make_private_folder
+from decoupled_diloco.files import make_private_folder, storage_errors
 from decoupled_diloco.storage.fragment_files import BLOCK_BYTES, LogEntry, checksum_of
 from decoupled_diloco.storage.range_files import RangeFile, read_facts
 from synchronizer_server.store.volume import Pause, volume_of
@@ -21,38 +21,6 @@ FileContents = dict[Path, tuple[bytes, ...]]
 """The parts of small files, by their paths."""
 
 _BLOCK_BYTES: Final = 1 << 20
-
-
-@contextlib.contextmanager
-def storage_errors(path: Path, *, num_bytes: int = 0) -> Iterator[None]:
-    """Converts an ``OSError`` in the block to a ``DilocoError``.
-
-    Args:
-        path: the file or directory, for the message.
-        num_bytes: size of the attempted write.
-
-    Raises:
-        DilocoError: ``DISK_FULL`` when there is no room, a quota or a limit on file sizes is
-            reached; else ``STORAGE_FAILED``.
-    """
-    try:
-        yield
-    except OSError as error:
-        why = error.strerror or str(error)
-        if error.errno in NO_ROOM:
-            needed = f" for {num_bytes} bytes" if num_bytes else ""
-            raise DilocoError(
-                Reason.DISK_FULL,
-                f"no room{needed} at {path} ({why}); free some space, or raise the quota, on that "
-                "file system",
-                path=path,
-                needed_bytes=num_bytes,
-            ) from error
-        remedy = (
-            open_files.remedy_for(error)
-            or "check that the path is a writable directory on a healthy disk"
-        )
-        raise DilocoError(Reason.STORAGE_FAILED, f"{path}: {why}; {remedy}", path=path) from error
 
 
 def write_atomic(

@@ -7,12 +7,12 @@ from pathlib import Path
 
 from decoupled_diloco import presence
 from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.files import storage_errors
 from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.storage.cuts import StoredCut
 from decoupled_diloco.storage.records import DAMAGE, corrupt, newest_complete, readable
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.store.envelope import Envelope, decode_record
-from synchronizer_server.store.files import storage_errors
 from synchronizer_server.store.paths import StorePaths
 
 logger = logging.getLogger(__name__)

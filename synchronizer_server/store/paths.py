@@ -6,12 +6,13 @@ from pathlib import Path
 from typing import Final
 
 from decoupled_diloco import presence
+from decoupled_diloco.files import storage_errors
 from decoupled_diloco.storage import records
 from decoupled_diloco.storage import store_format as names
 from decoupled_diloco.storage.named_files import NAMED_FILE
 from decoupled_diloco.storage.range_files import RangeFile
 from decoupled_diloco.storage.records import RecordFile, list_records
-from synchronizer_server.store.files import TEMPORARY_SUFFIX, storage_errors
+from synchronizer_server.store.files import TEMPORARY_SUFFIX
 
 SNAPSHOTS: Final = "snapshots"
 """Directory of the snapshots within a store."""

@@ -30,6 +30,7 @@ from decoupled_diloco import presence
 from decoupled_diloco.codecs import Payload
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, reach
+from decoupled_diloco.files import storage_errors
 from decoupled_diloco.layout import Share
 from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.storage.fragment_files import LogEntry, read_entry_base
@@ -45,7 +46,6 @@ from synchronizer_server.store.files import (
     TEMPORARY_SUFFIX,
     Draft,
     check_range_file,
-    storage_errors,
     sync_all,
     sync_path,
     write_atomic,

@@ -11,8 +11,8 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.files import storage_errors
 from decoupled_diloco.storage import objects
-from decoupled_diloco.storage.discard_marks import remove_mark
 from decoupled_diloco.storage.run_identity import check_own, uid_at
 from decoupled_diloco.storage.snapshots import (
     MANIFEST,
@@ -20,11 +20,12 @@ from decoupled_diloco.storage.snapshots import (
     SnapshotName,
     download_cut,
     names_among,
+    remove_mark,
 )
 from decoupled_diloco.values.urls import Url
 from synchronizer_server.store.base import Manifest
 from synchronizer_server.store.envelope import encode_manifest
-from synchronizer_server.store.files import make_directory, storage_errors
+from synchronizer_server.store.files import make_directory
 from synchronizer_server.store.paths import listing
 from synchronizer_server.store.snapshots import check_written, manifest_in, mark_periodic, retained
 

@@ -14,6 +14,7 @@ from typing import Any, Final
 
 from decoupled_diloco.codecs import Payload
 from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.files import storage_errors
 from decoupled_diloco.layout import Layout, Range, Share, ranges_of
 from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.storage import objects
@@ -28,12 +29,7 @@ from decoupled_diloco.storage.store_format import (
 from decoupled_diloco.values.urls import Url
 from decoupled_diloco.values.versions import Version
 from synchronizer_server.store.envelope import Envelope, decode_run
-from synchronizer_server.store.files import (
-    check_range_file,
-    read_if_exists,
-    storage_errors,
-    write_durably,
-)
+from synchronizer_server.store.files import check_range_file, read_if_exists, write_durably
 
 _TOKEN: Final = re.compile(r"[0-9a-f]{16}")
 

@@ -35,18 +35,21 @@ from typing import Final
 from decoupled_diloco import presence
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, reach
+from decoupled_diloco.files import storage_errors
 from decoupled_diloco.storage import objects
 from decoupled_diloco.storage.buffer_sets import BufferSet
 from decoupled_diloco.storage.cuts import StoredCut
-from decoupled_diloco.storage.discard_marks import MARK_SUFFIX, read_marks, remove_mark
 from decoupled_diloco.storage.records import read_file
 from decoupled_diloco.storage.run_identity import check_own, is_foreign, uid_at
 from decoupled_diloco.storage.snapshots import (
     MANIFEST,
+    MARK_SUFFIX,
     USED_SUFFIX,
     SnapshotName,
     line_of,
     names_among,
+    read_marks,
+    remove_mark,
 )
 from decoupled_diloco.storage.store_format import (
     BUFFERS_FILE,
@@ -70,7 +73,6 @@ from synchronizer_server.store.files import (
     TEMPORARY_SUFFIX,
     make_directory,
     read_if_exists,
-    storage_errors,
     sync_path,
     write_blocks,
     write_durably,

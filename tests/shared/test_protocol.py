@@ -1,5 +1,7 @@
 """Protocol version negotiation, and which side must upgrade first."""
 
+from unittest import mock
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -10,7 +12,6 @@ from decoupled_diloco.protocol import (
     PROTOCOL_VERSION,
     ProtocolRange,
     agree,
-    agreed,
     answered,
     ours,
     protocol_range,
@@ -25,6 +26,18 @@ releases = st.integers(1, 12)
 def release(version: int) -> ProtocolRange:
     """Returns the range that a release supports: its version and the one before."""
     return ProtocolRange(max(version - 1, 1), version)
+
+
+def agree_as(mine: ProtocolRange, theirs: ProtocolRange) -> int:
+    with mock.patch.object(protocol, "ours", return_value=mine):
+        return agree(theirs, us="the server", them="the caller")
+
+
+def agreed(mine: ProtocolRange, theirs: ProtocolRange) -> int | None:
+    try:
+        return agree_as(mine, theirs)
+    except DilocoError:
+        return None
 
 
 def test_the_newest_version_and_the_one_before_are_spoken() -> None:
@@ -49,7 +62,8 @@ def test_neighbouring_releases_speak_with_each_other_and_no_others(one: int, oth
 
 @given(ranges)
 def test_version_range_survives_the_wire(spoken: ProtocolRange) -> None:
-    assert protocol_range(spoken.oldest, spoken.newest_on_wire) == spoken
+    assert protocol_range(spoken.oldest, spoken.newest) == spoken
+    assert protocol_range(spoken.oldest, 0) == ProtocolRange(spoken.oldest, spoken.oldest)
 
 
 @given(ranges, ranges)
@@ -57,10 +71,9 @@ def test_mismatch_names_both_ranges_and_the_side_to_upgrade(
     mine: ProtocolRange, theirs: ProtocolRange
 ) -> None:
     if agreed(mine, theirs) is not None:
-        assert agree(theirs, us="the server", them="the caller", mine=mine) == agreed(mine, theirs)
         return
     with pytest.raises(DilocoError) as caught:
-        agree(theirs, us="the server", them="the caller", mine=mine)
+        agree_as(mine, theirs)
     assert caught.value.reason is Reason.PROTOCOL_MISMATCH
     older = "the caller" if theirs.newest < mine.oldest else "the server"
     for words in (f"the caller speaks {theirs}", f"the server {mine}", f"upgrade {older} first"):

@@ -13,8 +13,7 @@ from typing import Final
 import numpy as np
 
 from decoupled_diloco.kernels import Floats, Sum, Term, Units, Vector
-from decoupled_diloco.outer.measuring import Measuring
-from decoupled_diloco.outer.optimizer import OuterOptimizer, OuterSettings, Push
+from decoupled_diloco.outer.optimizer import Measuring, OuterOptimizer, OuterSettings, Push
 from decoupled_diloco.settings import RunSettings
 
 # The source's constants. With them its caps on beta (0.5) and lambda (1) are never reached.

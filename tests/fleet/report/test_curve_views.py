@@ -9,7 +9,7 @@ import pytest
 from click.testing import CliRunner
 from rich.console import Console
 
-from decoupled_diloco.rpc.curves import curves_to
+from decoupled_diloco.rpc.wire import curves_to
 from decoupled_diloco.storage.curve_files import encode_curves
 from decoupled_diloco.v1 import admin_pb2
 from decoupled_diloco.values.curves import Curves, Point

@@ -139,7 +139,7 @@ def test_a_full_disk_is_reported_and_leaves_no_files(
         raise OSError(errno.ENOSPC, "No space left on device", str(path))
 
     monkeypatch.setattr("learner_client.train.corpus.fsync_path", full)
-    with pytest.raises(DilocoError, match="no space left") as caught:
+    with pytest.raises(DilocoError, match="no room") as caught:
         write([str(text_file)], tmp_path / "corpus")
     assert caught.value.reason == Reason.DISK_FULL
     assert list(tmp_path.iterdir()) == [text_file]

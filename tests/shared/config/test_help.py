@@ -4,7 +4,7 @@ import click
 from click.testing import CliRunner
 
 from decoupled_diloco.config.fields import Group
-from decoupled_diloco.config.help import GroupedCommand, GroupedOption
+from decoupled_diloco.config.flags import GroupedCommand, GroupedOption
 
 
 def test_groups_come_first_in_their_order_and_no_option_is_lost():

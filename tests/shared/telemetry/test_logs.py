@@ -23,12 +23,13 @@ def root():
 
 
 @pytest.fixture
-def logged(root):
+def logged(root, monkeypatch):
     """Configures logging to a buffer and returns the lines written so far."""
     buffer = io.StringIO()
 
-    def configure(log_format, level="INFO"):
-        configure_logging(log_format=log_format, level=level, process="learner-0", stream=buffer)
+    def configure(log_format):
+        monkeypatch.setattr(sys, "stderr", buffer)
+        configure_logging(log_format=log_format, process="learner-0")
         return lambda: buffer.getvalue().splitlines()
 
     return configure
@@ -74,8 +75,8 @@ def test_text_lines_carry_time_level_letter_process_message_and_fields(logged):
 
 
 def test_the_level_filters_and_configuring_again_replaces(logged):
-    lines = logged("text", level="WARNING")
-    logging.getLogger("x").info("quiet")
+    lines = logged("text")
+    logging.getLogger("x").debug("quiet")
     assert lines() == []
     logged("text")
     logging.getLogger("x").info("once")

@@ -14,7 +14,7 @@ from decoupled_diloco.kernels import Floats, Sum
 from decoupled_diloco.layout import Layout, Role, ranges_of
 from decoupled_diloco.outer import FragmentState, OuterSettings, OuterStep
 from decoupled_diloco.outer.matrices import MatrixWork, lookup_tables, matrices_in, of_vocabulary
-from decoupled_diloco.outer.measuring import locally
+from decoupled_diloco.outer.optimizer import locally
 from decoupled_diloco.outer.optimizers.cgad import gate_at, numbers_at
 from decoupled_diloco.outer.optimizers.heloco import correcting
 from decoupled_diloco.outer.optimizers.isoloco import Tiling

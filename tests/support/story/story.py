@@ -15,7 +15,7 @@ import torch
 from safetensors.torch import load_file
 
 from decoupled_diloco.errors import DilocoError, Reason
-from decoupled_diloco.rpc.curves import curves_from
+from decoupled_diloco.rpc.wire import curves_from
 from decoupled_diloco.v1.admin_pb2 import GetStatusResponse as Status
 from diloco_fleet.admin.status import StatusClient, find_leader
 from learner_client import RunSettings, wait_for_settings

@@ -3,7 +3,7 @@
 import pytest
 
 from benchmarks.harness.polling import until
-from decoupled_diloco.rpc.data_sources import source_to
+from decoupled_diloco.rpc.wire import source_to
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.values.data_sources import DataSource
 from tests.support.learner.learner_kit import make_settings

@@ -11,7 +11,7 @@ from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.kernels import Units
 from decoupled_diloco.layout import Strategy, TensorSpec, build_layout
 from decoupled_diloco.outer import FragmentState
-from decoupled_diloco.outer.measuring import locally
+from decoupled_diloco.outer.optimizer import locally
 from decoupled_diloco.outer.optimizers.heloco import correcting
 from decoupled_diloco.outer_registry import BUILT_IN
 from decoupled_diloco.settings import RunSettings
