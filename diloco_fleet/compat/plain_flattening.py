@@ -4,33 +4,72 @@ They had a matrix product of their own, with a fixed order of operations. Every 
 decides some last bit: do not tidy the arithmetic.
 """
 
+import itertools
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import cache
 from typing import Final
 
 import numpy as np
 
 from decoupled_diloco.kernels import Floats, linalg
+from decoupled_diloco.layout import Layout, ranges_of
 from decoupled_diloco.outer import OuterOptimizer
+from decoupled_diloco.outer.bands import Band, choose_workers
+from decoupled_diloco.outer.matrices import matrices_in
 from decoupled_diloco.outer.optimizers import isoloco
 from decoupled_diloco.outer.optimizers.isoloco_wide import SHIFT, SLOPE, IsolocoWide, bands_of
 from decoupled_diloco.v1.trace_pb2 import Platform
 
 _RUN: Final = 256
 _SMALL: Final = 64
+_MOST_SHARDS: Final = 8
+"""Each further shard would double the `mixtures`."""
 
 
-def optimizer_on(platform: Platform, name: str) -> type[OuterOptimizer]:
-    """Returns an outer optimizer as it computed on the platform that a tape names."""
-    today = OuterOptimizer.named(name)
-    if platform.kernels not in ("C", "NumPy"):
-        return today
+def is_plain(platform: Platform) -> bool:
+    """Whether the leader that a tape names flattened in this way."""
+    return platform.kernels in ("C", "NumPy")
+
+
+def with_plain_flattening(today: type[OuterOptimizer]) -> type[OuterOptimizer]:
+    """Returns an outer optimizer as those releases computed it; itself if it does not flatten."""
     if issubclass(today, IsolocoWide):
         return type(today.__name__, (today,), {"flatten": staticmethod(flatten_wide)})
     if issubclass(today, isoloco.Isoloco):
         return type(today.__name__, (today,), {"flatten": staticmethod(flatten_tile)})
     return today
+
+
+def mixtures(
+    optimizer: type[OuterOptimizer], layout: Layout, fragment: int, ours: Floats, theirs: Floats
+) -> Iterator[Floats]:
+    """Yields each other gradient that a hub may have merged in the middle of a rolling upgrade.
+
+    A tape names neither the shards nor their releases, so only a round's digest tells which it was.
+
+    Args:
+        optimizer: the run's outer optimizer.
+        layout: the run's layout.
+        fragment: the round's fragment.
+        ours: the merged gradient as the leader's release flattens it, fp32 [n].
+        theirs: the same as the other release does.
+    """
+    matrices = matrices_in(layout.fragments[fragment].pieces)
+    flattened = [x for x in matrices if np.any(ours[x.start : x.stop] != theirs[x.start : x.stop])]
+    for num_shards in range(1, _MOST_SHARDS + 1):
+        ranges = ranges_of(layout, fragment, num_shards)
+        if len(ranges) < num_shards or not flattened:
+            return
+        if issubclass(optimizer, isoloco.Isoloco):  # Each shard flattens the tiles in its range.
+            workers = {Band(x.start, x.num_elements, 1, 1, x.start): x.shard for x in ranges}
+        else:
+            workers = choose_workers(flattened, optimizer.band_side, ranges)
+        for is_theirs in filter(any, itertools.product((True, False), repeat=num_shards)):
+            mixed = ours.copy()
+            for band in (band for band, shard in workers.items() if is_theirs[shard]):
+                band.view(mixed)[:] = band.view(theirs)
+            yield mixed
 
 
 def flatten_tile(tile: Floats) -> None:

@@ -2,9 +2,9 @@
 
 import itertools
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 import numpy as np
 import torch
@@ -13,11 +13,12 @@ from decoupled_diloco.codecs import codec_in_force, get_codec
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.kernels import Coded, Floats, Sum, Term, Vector
 from decoupled_diloco.layout import Layout, layout_in
-from decoupled_diloco.outer import FragmentState
+from decoupled_diloco.outer import FragmentState, OuterOptimizer
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1.tape_pb2 import TapeContribution, TapeRound
 from decoupled_diloco.values.versions import DigestKind, Version, digest_of
-from diloco_fleet.compat import plain_flattening, torch_merge
+from diloco_fleet.compat import torch_merge
+from diloco_fleet.compat.plain_flattening import is_plain, mixtures, with_plain_flattening
 from diloco_fleet.replay.host import (
     VECTOR,
     Host,
@@ -42,10 +43,17 @@ from diloco_fleet.replay.traces import ProcessId
 from learner_client.checkpoint.outline import Tensors
 from learner_client.model.tensors import floats_of
 from learner_client.sync.feedback import Feedback
-from synchronizer_server.fragments.merger import Merger, ValidatedGradient, difference
+from synchronizer_server.fragments.merger import (
+    SMALL_ELEMENTS,
+    Merger,
+    ValidatedGradient,
+    difference,
+)
 from synchronizer_server.fragments.updates import Update
 from synchronizer_server.merge.sums import Summands
 from synchronizer_server.tape.reader import Tape, settings_in
+
+_MOST_LOOKALIKES: Final = 64
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
@@ -117,10 +125,24 @@ def replay(
 
 
 class _Kept(NamedTuple):
-    """A version's state, and the update that produced it in a term that logs gradients."""
+    """A version's state, and the update that produced it in a term that logs gradients.
+
+    Attributes:
+        lookalikes: other states that the hub may have had. Two ways of flattening a small fragment
+            can round to the same update, and only later rounds show whose momentum was kept.
+    """
 
     state: FragmentState
     update: Update | None = None
+    lookalikes: Sequence[FragmentState] = ()
+
+
+class _Push(NamedTuple):
+    """A contribution, its outer gradient as it was received, and its base if it is rebased."""
+
+    item: TapeContribution
+    vector: Coded
+    base: Name | None
 
 
 class _Stage:
@@ -144,6 +166,10 @@ class _Stage:
                 "strategy, or a tape with the same number",
             )
         self._script = script
+        self._may_mix_releases = any(
+            isinstance(action, Merge) and is_plain(action.term.platform)
+            for action in script.actions
+        )
         self._instead = instead
         self._settings: dict[int, RunSettings] = {}
         self._host = host or LocalHost(trainer, layout)
@@ -207,51 +233,76 @@ class _Stage:
         self._keep(name_of(p, term, step), kept, what)
 
     def _merged(self, merge: Merge) -> _Kept:
+        round_ = merge.round
+        name = name_of(round_.fragment, merge.term.term, round_.global_step)
+        before = self._states[merge.before]
+        is_small = len(before.state.published) <= SMALL_ELEMENTS
+        fitting = []
+        for merger, gradient in self._gradients(merge):
+            for state in (before.state, *before.lookalikes):
+                merged = merger.merge(
+                    round_.global_step,
+                    round_.fragment,
+                    Version(*merge.before[1:], state.digest()),
+                    state,
+                    chosen=round_.codec,
+                    compress=False,
+                    gradient=gradient,
+                    frozen=round_.frozen_pieces,
+                )
+                if self._digest(name, merged.state) == self._script.digests[name]:
+                    fitting.append(merged)
+            if fitting and not is_small:
+                break
+        first, *others = fitting[:_MOST_LOOKALIKES] or [merged]
+        return _Kept(first.state, first.update, [other.state for other in others])
+
+    def _gradients(self, merge: Merge) -> Iterator[tuple[Merger, Floats | Sum]]:
+        """Yields the round's merged gradient, and then those that shards may have made instead."""
+        today = OuterOptimizer.named(self._settings[merge.term.term].outer_optimizer)
+        former = with_plain_flattening(today)
+        ours, theirs = (former, today) if is_plain(merge.term.platform) else (today, former)
+        pushes = zip(merge.round.contributions, merge.pushes, strict=True)
+        received = [_Push(item, self._received(merge, item, x), base) for item, (x, base) in pushes]
+        merger, gradient = self._summed(merge, received, ours)
+        yield merger, gradient
+        if self._may_mix_releases and ours is not theirs:
+            both = gradient.dense(), self._summed(merge, received, theirs)[1].dense()
+            for mixed in mixtures(today, self._layout, merge.round.fragment, *both):
+                yield merger, mixed
+
+    def _summed(
+        self, merge: Merge, pushes: list[_Push], optimizer: type[OuterOptimizer]
+    ) -> tuple[Merger, Sum]:
         term = merge.term.term
         step = merge.round.global_step
         p = merge.round.fragment
         warms_up = merge.term.warms_up_vocabulary
         settings = self._settings[term]
-        optimizer = plain_flattening.optimizer_on(merge.term.platform, settings.outer_optimizer)
         merger = Merger(self._layout, settings, term, warms_up=warms_up, optimizer=optimizer)
         before = self._states[merge.before]
-        pushes = zip(merge.round.contributions, merge.pushes, strict=True)
-        for number, group in itertools.groupby(pushes, lambda x: x[0].sum):
+        for number, group in itertools.groupby(pushes, lambda push: push.item.sum):
             if number:
-                self._add_sum(merge, merger, [(item, copy) for item, (copy, _) in group])
+                self._add_sum(merge, merger, list(group))
                 continue
-            for item, (copy, base) in group:
-                staged = ValidatedGradient(self._received(merge, item, copy))
+            for item, vector, base in group:
+                staged = ValidatedGradient(vector)
                 shift = None if base is None else _shift(before, self._states[base].state)
                 age = merger.age_of(step, item.base_step)
                 momentum = before.state.momentum
                 merger.add(step, p, staged, item.weight, shift=shift, momentum=momentum, age=age)
-        version = Version(*merge.before[1:], before.state.digest())
         damping = merge.round.damping or 1.0
-        skips = merge.round.skips_flattening
-        gradient = merger.take_sum(step, damping, skips_flattening=skips)
-        merged = merger.merge(
-            step,
-            p,
-            version,
-            before.state,
-            chosen=merge.round.codec,
-            compress=False,
-            gradient=gradient,
-            frozen=merge.round.frozen_pieces,
-        )
-        return _Kept(merged.state, merged.update)
+        return merger, merger.take_sum(step, damping, skips_flattening=merge.round.skips_flattening)
 
-    def _add_sum(
-        self, merge: Merge, merger: Merger, pushes: list[tuple[TapeContribution, Copy]]
-    ) -> None:
+    def _add_sum(self, merge: Merge, merger: Merger, pushes: list[_Push]) -> None:
         """Adds pushes as their site's relay summed and rounded them."""
         step = merge.round.global_step
         p = merge.round.fragment
-        vectors = [self._received(merge, item, copy) for item, copy in pushes]
-        weights = [item.weight for item, _ in pushes]
+        vectors = [push.vector for push in pushes]
+        weights = [push.item.weight for push in pushes]
         norms = [merger.norms(p, merger.squares(x, p)) for x in vectors]
-        up = get_codec(codec_in_force(self._settings[merge.term.term].codec_up, pushes[0][0].codec))
+        codec_up = self._settings[merge.term.term].codec_up
+        up = get_codec(codec_in_force(codec_up, pushes[0].item.codec))
         payload = up.encode(merger.site_sum(p, vectors, weights, norms), compress=False)
         merger.add_site_sum(step, p, up.view(payload, len(vectors[0])), Summands.of(weights, norms))
 
