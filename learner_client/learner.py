@@ -30,9 +30,8 @@ from learner_client.model.parameters import (
     checked_parameters,
     module_parameters_in,
 )
-from learner_client.model.parts import own_names
+from learner_client.model.parts import own_names, unwrapped
 from learner_client.model.weight_copies import WeightCopiesAdapter
-from learner_client.model.wrappers import unwrapped
 from learner_client.monitoring.journal import LearnerJournal
 from learner_client.monitoring.status import LearnerStatus
 from learner_client.options import LearnerOptions

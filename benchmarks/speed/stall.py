@@ -27,7 +27,7 @@ from decoupled_diloco.rpc.channel import tune_allocator
 from diloco_fleet.chaos.network.proxy import Proxies
 from diloco_fleet.report.text import markdown_table
 from learner_client import Learner, ModuleParameters
-from learner_client.model.captures import HostCapture
+from learner_client.model.handles import HostCapture
 
 MATRICES: Final = 96
 WARM_UP_STEPS: Final = 2

@@ -16,8 +16,7 @@ from torch import Tensor
 
 from learner_client.core.progress import note_progress
 from learner_client.model.devices import LateCopy
-from learner_client.model.subclasses import decoded
-from learner_client.model.tensors import bytes_of, local_tensor
+from learner_client.model.tensors import bytes_of, decoded, local_tensor
 
 PORTION_WORDS: Final = 1 << 21
 """A portion has at most 8 MiB. Its factors and its products take 16 MiB each."""

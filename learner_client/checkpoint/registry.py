@@ -63,8 +63,13 @@ from learner_client.model.inner_state import InnerState, OptimizerState, check_f
 from learner_client.model.optimizers import has_own_state_dict, layers_of, wrapped_by
 from learner_client.model.parameters import plain_name
 from learner_client.model.safetensors_io import NotedTensors, noted, notes_of
-from learner_client.model.subclasses import is_encoded, plain_copy, write_values
-from learner_client.model.tensors import local_tensor, sample_of
+from learner_client.model.tensors import (
+    is_encoded,
+    local_tensor,
+    plain_copy,
+    sample_of,
+    write_values,
+)
 from learner_client.model.views import is_source, whole_name, whole_shape
 from learner_client.model.weight_copies import WeightCopies, WeightCopiesAdapter
 

@@ -23,7 +23,7 @@ from learner_client.checkpoint.schedulers import apply_rates, parts_of, plain_sc
 from learner_client.checkpoint.training_state import OBJECT_MARK
 from learner_client.data.position import DataPosition
 from learner_client.model.devices import DeviceOrder
-from learner_client.model.subclasses import plain_copy
+from learner_client.model.tensors import plain_copy
 
 _DEVICES: Final = "devices"
 """The key of each copied tensor's device. A process without an accelerator writes none."""

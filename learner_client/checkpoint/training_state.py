@@ -37,8 +37,7 @@ from learner_client.model.devices import DeviceOrder
 from learner_client.model.inner_state import InnerState, copied
 from learner_client.model.parameters import plain_name
 from learner_client.model.safetensors_io import metadata_for, noted, notes_in, notes_of
-from learner_client.model.subclasses import write_values
-from learner_client.model.tensors import bytes_of
+from learner_client.model.tensors import bytes_of, write_values
 
 OBJECT_MARK: Final = "@"
 """Begins the name of every tensor of an object in ``stateful``."""

@@ -8,8 +8,11 @@ from dataclasses import replace
 from typing import Final
 
 from decoupled_diloco.values.data_sources import UNNAMED, DataSource
-from learner_client.data import probing
-from learner_client.data.fingerprints import are_different, make_fingerprint
+from learner_client.data.fingerprints import (
+    are_different,
+    fingerprint_spans,
+    make_fingerprint,
+)
 from learner_client.data.leased_data import LeasedData
 from learner_client.data.mixture import Mixture, other_samples_error
 
@@ -28,7 +31,7 @@ def compare_with_run(data: LeasedData, drawn: Mixture | int, loader: object | No
         old = recorded.get(UNNAMED)
         lengths = {drawn, min(old.length, drawn)} if old else {drawn}
         spans = list(map(range, lengths))
-        prints = [] if loader is None else probing.fingerprint_spans(loader, spans)
+        prints = [] if loader is None else fingerprint_spans(loader, spans)
         data.describe_nameless(dict(zip(lengths, prints, strict=False)))
         return
     if len(drawn.sources) > _MAX_PROBED:
@@ -49,7 +52,7 @@ def _compare(
     of_old_part = make_fingerprint(contents, "", old_length) if old_length < own.length else ""
     if loader is not None and not own.fingerprint.startswith("samples:"):
         spans = [range(offset, offset + length) for length in (own.length, old_length)]
-        whole, of_old_part = probing.fingerprint_spans(loader, spans)
+        whole, of_old_part = fingerprint_spans(loader, spans)
         own = replace(own, fingerprint=whole)
     if old is None or old.length >= own.length or not (of_old_part and old.fingerprint):
         return own

@@ -28,8 +28,8 @@ import torch
 from torch.utils.data import BatchSampler, DataLoader, IterableDataset
 
 from decoupled_diloco.values.data_sources import BY_CONTENTS, ENDLESS, MAX_SOURCES, DataSource
-from learner_client.data import probing
 from learner_client.data.cursor import LeasedCursor
+from learner_client.data.fingerprints import checksums_of, digest_of, fingerprint_spans
 from learner_client.data.leased_data import LeasedData
 from learner_client.data.leases.queue import StreamPlace
 from learner_client.data.leases.samples import Index, deal
@@ -183,7 +183,7 @@ class Division:
         """Returns the first batch, without a lease and without moving the loader."""
         drawn = list(self.head) if self.is_grouped else self.head[0]
         if is_map_style(self.loader):
-            return next(iter(probing.with_sampler(self.loader, [drawn])))
+            return next(iter(inspection.with_sampler(self.loader, [drawn])))
         return self.loader[drawn] if self.walker is None else drawn
 
     def begin_pass(self) -> None:
@@ -202,7 +202,7 @@ class DividedCursor[T](LeasedCursor[T]):
         if division.walker is None and not isinstance(division.loader, DataLoader):
             self._batch_loader = _Listed(division)
         elif is_map_style(division.loader):
-            self._batch_loader = probing.with_sampler(division.loader, division)
+            self._batch_loader = inspection.with_sampler(division.loader, division)
         division.begin_pass()
 
     def _open_epoch(self) -> Iterator[T]:
@@ -288,11 +288,11 @@ class Divider:
         alike = [x for x in recorded if x.fingerprint and bool(x.seed) == bool(seed)]
         shorter = {x.length for x in alike if x.length < length and not x.is_open}
         lengths = [length, *sorted(shorter, reverse=True)[:_MAX_SHORTER]]
-        own = probing.fingerprint_spans(plain.probed, list(map(range, lengths)))
+        own = fingerprint_spans(plain.probed, list(map(range, lengths)))
         of_groups = self._fleet.share((plain.batch_size, length, own, seed))
         if any(other[1:3] != of_groups[0][1:3] for other in of_groups):
             return None
-        name = BY_CONTENTS + probing.digest_of((length, own[0], bool(seed)))
+        name = BY_CONTENTS + digest_of((length, own[0], bool(seed)))
         source = DataSource(name, length, of_groups[0][3], fingerprint=own[0], may_grow=True)
         prints = set(zip(lengths, own, strict=True))
         if same := [x for x in alike if (x.length, x.fingerprint) in prints]:
@@ -317,7 +317,7 @@ class Divider:
             batches = BatchSampler(whole, batch_size, loader.batch_sampler.drop_last)
             opened = self._divide_items(loader)
             if not (isinstance(opened, Division) and opened.source.name in names):
-                loader = probing.with_sampler(loader, batches)
+                loader = inspection.with_sampler(loader, batches)
         saved = inspection.SavedAttributes([items])
         for _ in range(2):
             opened = self._divide_items(loader)
@@ -346,12 +346,12 @@ class Divider:
                 self._fleet.on_root(LeasedData.take_back)
             return LeasedCursor(loader, self.is_exhausted, walker.release() if is_stream else None)
         head = walker.peek(_HEAD_INDICES if batch_size else _HEAD_BATCHES)
-        contents = [length, list(map(probing.checksums_of, head))]
+        contents = [length, list(map(checksums_of, head))]
         if num_samples:
-            contents += [num_samples, probing.fingerprint_spans(loader, [range(num_samples)])]
-        digests = self._fleet.share(probing.digest_of(contents))
+            contents += [num_samples, fingerprint_spans(loader, [range(num_samples)])]
+        digests = self._fleet.share(digest_of(contents))
         is_dealt = len(set(digests)) == 1
-        name = BY_CONTENTS + probing.digest_of(digests[:1] if is_dealt else digests)
+        name = BY_CONTENTS + digest_of(digests[:1] if is_dealt else digests)
         if not length:
             walker.continue_after(self._ends.setdefault(name, []))
         length = min(self._fleet.share(length))

@@ -1,12 +1,21 @@
 """Hashes samples of a data set and a tokenizer, so that sites notice if their copies differ.
 
-Only known containers are read. A script's own class might open files or draw random numbers, and
-the script does not expect that before its loader starts.
+`make_fingerprint` reads only known containers. A script's own class might open files or draw random
+numbers, and the script does not expect that before its loader starts.
+
+`fingerprint_spans` reads any data, in its loader's own way. If the loader has workers, one worker
+reads, because a data set may open files that must not be inherited by a later fork. Every sample is
+read from the same random state, so random augmentation gives the same result at all sites. It is
+also read twice, and values that differ are left out.
 """
 
 import bisect
+import copy
 import hashlib
+import itertools
 import json
+from collections.abc import Sequence
+from functools import partial
 from typing import Any, Final
 
 import numpy as np
@@ -15,9 +24,14 @@ from torch.utils.data import ConcatDataset, Subset, TensorDataset
 from xxhash import xxh3_64_hexdigest
 
 from decoupled_diloco.values.fingerprints import DETECTED_ADDED_TOKENS, DETECTED_TOKENIZER
+from learner_client.data.contents import MAX_VALUES, checksum, values_in
+from learner_client.data.loaders.draws import Generators
+from learner_client.data.loaders.inspection import with_sampler
 
 _NUM_SAMPLES: Final = 16
 _CONTAINERS: Final = (list, tuple, range, np.ndarray, np.memmap, torch.Tensor, TensorDataset)
+
+_NUM_PROBES: Final = 12
 
 
 def make_fingerprint(data: object, declared: str, length: int = 0) -> str:
@@ -30,14 +44,17 @@ def make_fingerprint(data: object, declared: str, length: int = 0) -> str:
         return f"declared:{xxh3_64_hexdigest(declared.encode(errors='replace'))}"
     try:
         length = length or len(data)  # type: ignore[arg-type]
-        indices = {length * (2 * i + 1) // (2 * _NUM_SAMPLES) for i in range(_NUM_SAMPLES)}
-        samples = [_to_plain(_read(data, index)) for index in sorted(indices)]
-        return f"samples:{xxh3_64_hexdigest(repr(samples).encode())}"
+        indices = sorted(set(_spread(length, _NUM_SAMPLES)))
+        return f"samples:{digest_of([_to_plain(_read(data, index)) for index in indices])}"
     except Exception:  # An error of the data is the loader's to raise.
         if isinstance(data, ConcatDataset):
-            sizes = [size for size in data.cumulative_sizes if size <= (length or size)]
-            return f"parts:{xxh3_64_hexdigest(repr(sizes).encode())}"
+            return f"parts:{digest_of([x for x in data.cumulative_sizes if x <= (length or x)])}"
         return ""
+
+
+def _spread(length: int, count: int) -> list[int]:
+    """Returns the indices in the middles of ``count`` equal parts."""
+    return [length * (2 * i + 1) // (2 * count) for i in range(count)]
 
 
 def are_different(first: str, second: str) -> bool:
@@ -91,10 +108,86 @@ def tokenizer_fingerprint(tokenizer: object) -> dict[str, str]:
             DETECTED_TOKENIZER: [pair for pair in pairs if pair[0] < size],
             DETECTED_ADDED_TOKENS: [pair for pair in pairs if pair[0] >= size],
         }
-        return {name: _digest(json.dumps(part)) for name, part in parts.items() if part}
+        texts = {name: json.dumps(part).encode() for name, part in parts.items() if part}
+        return {name: hashlib.sha256(text).hexdigest()[:16] for name, text in texts.items()}
     except Exception:  # A script's own class must not fail the join.
         return {}
 
 
-def _digest(text: str) -> str:
-    return hashlib.sha256(text.encode()).hexdigest()[:16]
+def checksums_of(sample: object) -> list[int]:
+    """Returns a checksum of each value in a sample or a batch."""
+    values = list(itertools.islice(values_in(sample, as_arrays=True), MAX_VALUES))
+    values = values or list(values_in(getattr(sample, "__dict__", None), as_arrays=True))
+    if any(isinstance(value, torch.Tensor | np.ndarray) and value.ndim for value in values):
+        values = [value for value in values if not isinstance(value, str)]  # Paths differ by site.
+    return list(map(checksum, values))
+
+
+def digest_of(value: object) -> str:
+    """Returns 16 hexadecimal digits for numbers and strings in lists and tuples."""
+    return xxh3_64_hexdigest(repr(value).encode())
+
+
+def fingerprint_spans(loader: Any, spans: Sequence[range]) -> list[str]:  # noqa: ANN401 - a loader
+    """Returns a `DataSource.fingerprint` for each range of a map-style loader's indices."""
+    probes = [[span[i] for i in _spread(len(span), _NUM_PROBES)] for span in spans]
+    readings = _read_checksums(loader, [i for own in probes for i in own for _ in range(2)])
+    # A read that has failed once must not make a site's data look like other data.
+    twice = ((a or b, b or a) for a, b in itertools.batched(readings, 2, strict=True))
+    fingerprints = []
+    for indices in probes:
+        pairs = list(itertools.islice(twice, _NUM_PROBES))
+        unstable = {
+            column
+            for first, second in pairs
+            for column, (one, other) in enumerate(itertools.zip_longest(first, second))
+            if one != other
+        }
+        stable = [[x for i, x in enumerate(first) if i not in unstable] for first, _ in pairs]
+        # If nothing is stable, at least the parts of a script's own split must differ.
+        origins = [] if any(stable) else [_find_origin(loader.dataset, i) for i in indices]
+        fingerprints.append(f"loaded:{digest_of((stable, origins))}")
+    return fingerprints
+
+
+def _find_origin(data: object, index: int) -> int:
+    while isinstance(data, Subset):
+        index = int(data.indices[index])
+        data = data.dataset
+    return index
+
+
+def _read_checksums(loader: Any, indices: Sequence[int]) -> list[list[int]]:  # noqa: ANN401
+    """Returns the `checksums_of` some samples of a loader, or an empty list where one raises."""
+    is_batched = loader.batch_sampler is not None
+    # The first read only brings the generators into the state from which the others begin.
+    order = [[index] if is_batched else index for index in (*indices[:1], *indices)]
+    probe = with_sampler(
+        loader,
+        order,
+        collate_fn=partial(_collate_checksums, loader.collate_fn, is_batched=is_batched),
+        num_workers=min(loader.num_workers, 1),
+        persistent_workers=False,
+        pin_memory=False,
+        generator=torch.Generator(torch.get_default_device()),
+    )
+    readings = []
+    with Generators(loader=None).preserve_global():
+        samples = iter(probe)
+        for _ in order:
+            try:
+                readings.append(list(next(samples)))
+            except Exception:  # The error of a bad sample is for the training to raise.
+                readings.append([])
+    return readings[1:]
+
+
+def _collate_checksums(collate: Any, data: Any, *, is_batched: bool) -> list[int]:  # noqa: ANN401
+    """Stands in for a ``collate_fn``, in the process that reads the samples."""
+    try:
+        sample = data[0] if is_batched and isinstance(data, list) else data
+        # A mere number may be an id, whose data the real function looks up.
+        is_id = isinstance(sample, int | np.integer | str) or not checksums_of(sample)
+        return checksums_of(collate(copy.copy(data)) if is_id else sample)
+    finally:
+        Generators(loader=None).seed(0)

@@ -38,12 +38,20 @@ from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.data_sources import DataSource, describe_source, is_nameless
 from decoupled_diloco.values.versions import Incarnation
-from learner_client.data.leases.place import LAST_MEETING, Goals, Rest, ScriptPlace
 from learner_client.data.leases.prefetching import Prefetch, calling_iterator
 from learner_client.data.leases.queue import LeaseQueue, StreamPlace
 from learner_client.data.leases.samples import Index, Run
 from learner_client.data.leases.sources import LeasedSources
-from learner_client.data.leases.values import Lease, LeaseProgress, SavedLeases, Wish
+from learner_client.data.leases.values import (
+    LAST_MEETING,
+    Goals,
+    Lease,
+    LeaseProgress,
+    Rest,
+    SavedLeases,
+    ScriptPlace,
+    Wish,
+)
 from learner_client.data.mixture import Mixture, check_same_length
 from learner_client.private_names import Warn, log_warning
 

@@ -15,8 +15,14 @@ from typing import Any, Final
 
 from learner_client.data.loaded import LoadedPosition
 from learner_client.data.loaders.resuming import RecordedLoaders
-from learner_client.data.novelty import has_only_new_data
-from learner_client.data.record import EncodedPosition, LoaderPosition, Record, RecordEncoder
+from learner_client.data.record import (
+    EncodedPosition,
+    LoaderPosition,
+    Record,
+    RecordEncoder,
+    SourceCount,
+)
+from learner_client.data.sources import files_of
 from learner_client.private_names import Warn, log_warning
 
 _MAX_UNCLAIMED: Final = 16
@@ -84,3 +90,25 @@ class DataPosition(LoadedPosition):
         else:
             record = self.loaded_record._replace(positions=self._list_positions())
         self.encoded = self._encoder.encode(record)
+
+
+def has_only_new_data(own: Record, of_parent: Record) -> bool:
+    """Whether all the data that fed the step of ``own`` differs from all that the parent read.
+
+    Only clear evidence counts, because a cool-down that is taken for a fine-tuning would warm up
+    again. Another seed, order or number of shares is no such evidence.
+    """
+    if sources := {_identify(count) for count in own.sources or () if count.per_step}:
+        known = {_identify(count) for count in of_parent.sources or ()}
+        return bool(known) and sources.isdisjoint(known)
+    starts = [position.start for position in own.positions if not position.is_idle]
+    earlier = [position.start for position in of_parent.positions]
+    # A script that divides its data by itself has other lengths with another number of shares.
+    if not (starts and earlier) or starts[0].share[1:] != earlier[0].share[1:]:
+        return False
+    lengths, before = ({start.loader.lengths[0] for start in each} for each in (starts, earlier))
+    return 0 not in lengths | before and lengths.isdisjoint(before)
+
+
+def _identify(count: SourceCount) -> int | str:
+    return files_of(count.contents) or count.name.partition(" with seed")[0]

@@ -39,7 +39,7 @@ from decoupled_diloco import presence
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.files import fsync_path, storage_errors
 from learner_client.checkpoint.outline import flatten, unflatten
-from learner_client.model.subclasses import decoded, is_encoded, write_values
+from learner_client.model.tensors import decoded, is_encoded, write_values
 
 _Tensors = dict[str, torch.Tensor]
 

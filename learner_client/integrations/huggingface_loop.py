@@ -20,7 +20,7 @@ from torch.utils.data import BatchSampler
 
 from learner_client.core.trainer_count import Count
 from learner_client.data.loaders import inspection
-from learner_client.data.probing import with_sampler
+from learner_client.data.loaders.inspection import with_sampler
 from learner_client.integrations.feed import Feed
 from learner_client.integrations.leasing import LeasedFeed
 from learner_client.integrations.loading import FleetBatchSampler, is_fleet_sampler

@@ -26,7 +26,7 @@ from torch import nn
 from decoupled_diloco.errors import Reason, UsageError
 from learner_client import FlatRange, Placement
 from learner_client.model.parameters import plain_name
-from learner_client.model.wrappers import unwrapped
+from learner_client.model.parts import unwrapped
 
 _NUMBER_IN_NAME: Final = re.compile(r"(?:(?<=\.)|^)\d+(?=\.)|(?:(?<=\.weight)|(?<=\.bias))\d+$")
 """The number of a layer or an expert. Transformer Engine has ``weight0``, ``weight1`` and so on."""

@@ -30,8 +30,7 @@ from learner_client.island.mover import FragmentMover
 from learner_client.island.parts import Part
 from learner_client.island.rpc.calls import Calls
 from learner_client.island.shares import PushValues, Shares, UpdateValues, cut_changes
-from learner_client.model.captures import Capture
-from learner_client.model.handles import Handle, PublishedHandle, ResidualHandle
+from learner_client.model.handles import Capture, Handle, PublishedHandle, ResidualHandle
 from learner_client.sync.carrier import Carrier, Encoded, Fetched, PushFormat
 from learner_client.sync.push_messages import (
     Parts,

@@ -21,8 +21,7 @@ from learner_client.island.exchange import FragmentExchange
 from learner_client.island.parts import Part
 from learner_client.island.rpc.calls import Calls
 from learner_client.island.rpc.ranks import Ranks
-from learner_client.model.captures import Capture
-from learner_client.model.handles import Handle, PublishedHandle
+from learner_client.model.handles import Capture, Handle, PublishedHandle
 
 
 class _Spread(NamedTuple):

@@ -70,15 +70,6 @@ def host_vector(num_elements: int, dtype: torch.dtype = torch.float32) -> torch.
     return torch.from_numpy(array).view(dtype)
 
 
-def host_tensor_like(tensor: torch.Tensor) -> torch.Tensor:
-    """Returns a private, contiguous CPU tensor for a rare copy, whose memory is not recycled."""
-    num_bytes = tensor.numel() * tensor.dtype.itemsize
-    if not num_bytes:
-        return torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu")
-    array = memory.zeros(num_bytes, np.uint8, is_private=True)
-    return torch.from_numpy(array).view(tensor.dtype).view(tensor.shape)
-
-
 class BufferPool:
     """A pool of fp32 buffers that hands out the smallest one that fits. Not thread-safe.
 

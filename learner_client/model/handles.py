@@ -4,9 +4,14 @@ Only the learner's carrier makes and reads them. All other code merely keeps the
 back, so one process and an island follow the same rules for what to keep.
 """
 
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import NamedTuple
+
 from torch import Tensor
 
 from decoupled_diloco.kernels import Floats
+from learner_client.core.learner_core import AnswerPush, Stamp
 
 
 class Handle:
@@ -26,3 +31,63 @@ type Published = Tensor | PublishedHandle
 
 type Residual = Floats | ResidualHandle
 """The codec's error in a push. An array is fp32 [n]."""
+
+
+@dataclass(slots=True, weakref_slot=True, kw_only=True)
+class Capture:
+    """A copy of a fragment's local parameters. In an island, it is the handle of that value.
+
+    Attributes:
+        stamp: identifies when the copy was made.
+        may_be_kept: whether it may be retained, so that an update keeps the steps since. Every
+            replica of an island then needs its own copy.
+        num_readers: pushes that are reading it, and one more while it waits for its update. Its
+            memory is reused only when this is 0.
+        is_newest: False once a newer copy has replaced it.
+    """
+
+    stamp: Stamp
+    may_be_kept: bool = True
+    num_readers: int = 0
+    is_newest: bool = True
+
+
+@dataclass(slots=True, kw_only=True)
+class HostCapture(Capture):
+    """A copy in a reused host buffer.
+
+    Attributes:
+        vector: the part of it that holds the fragment, fp32.
+        wait: blocks until ``vector`` is complete. None if the copy was synchronous.
+    """
+
+    buffer: Tensor
+    vector: Tensor
+    wait: Callable[[], None] | None = None
+
+
+class Kept(NamedTuple):
+    """The work that an update keeps: whatever has changed since the ``reference``.
+
+    Attributes:
+        since: the reference's stamp. Its local step is 0 for a published copy.
+        reference: a pushed copy, or the published copy that was written last.
+    """
+
+    since: Stamp
+    reference: Capture | Published
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PushWork:
+    """The inputs of one push.
+
+    Attributes:
+        answer: pull, stamp and counters.
+        capture: the copy of the local parameters. The caller must release it.
+        base: published copy that the outer gradient is computed against.
+    """
+
+    answer: AnswerPush
+    capture: Capture
+    base: Published

@@ -24,8 +24,13 @@ from learner_client.model.placed import PlacedModel, placed
 from learner_client.model.placement import PlacementProvider
 from learner_client.model.safetensors_io import NotedTensors, noted, notes_of
 from learner_client.model.slots import Forms, Stepped, kind_of
-from learner_client.model.subclasses import decoded, plain_copy, private_copy, write_values
-from learner_client.model.tensors import local_tensor
+from learner_client.model.tensors import (
+    decoded,
+    local_tensor,
+    plain_copy,
+    private_copy,
+    write_values,
+)
 from learner_client.model.views import View
 from learner_client.model.weight_copies import KNOWN_KEYS, WeightCopiesAdapter, adapted_copies
 

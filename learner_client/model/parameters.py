@@ -15,7 +15,6 @@ from decoupled_diloco.layout import Fragment, Layout, Piece, Role, TensorSpec
 from decoupled_diloco.layout.parts import impossible
 from decoupled_diloco.rpc.frozen import FrozenTensor
 from learner_client.model.buffer_pool import host_vector
-from learner_client.model.captures import HostCapture
 from learner_client.model.checks import (
     CHECK_EVERY,
     SHAPES_PER_STEP,
@@ -31,8 +30,8 @@ from learner_client.model.frozen import (
     resized_embeddings,
     shares_frozen,
 )
-from learner_client.model.observers import WeightObserver
-from learner_client.model.regions import Regions
+from learner_client.model.handles import HostCapture
+from learner_client.model.regions import Regions, WeightObserver
 from learner_client.model.tensors import local_tensor
 from learner_client.model.transfers import Staged, Transfers
 from learner_client.model.views import whole_name

@@ -1,17 +1,46 @@
-"""Presents a list of model parts, such as one rank's pipeline stages, as one module."""
+"""Presents a model, or parts such as a rank's pipeline stages, as one module without wrappers.
+
+The wrappers of trainers would add prefixes to all its names.
+"""
 
 from collections.abc import Collection, Iterator, Sequence
-from typing import Any
+from typing import Any, Final
 
 from torch import nn
 
 from decoupled_diloco.errors import Reason, UsageError
 from learner_client.compat.prefixes import prefixes_in
 from learner_client.model.parameters import plain_name
-from learner_client.model.wrappers import unwrapped
 
 Model = nn.Module | Sequence[nn.Module]
 """A model, or parts of one whose tensors have the names that they have in the whole model."""
+
+_MODEL_ATTRIBUTES: Final = {
+    ("torch", "DataParallel"): "module",
+    ("torch", "DistributedDataParallel"): "module",
+    ("lightning", "_FabricModule"): "_original_module",
+    ("lightning_fabric", "_FabricModule"): "_original_module",
+    ("deepspeed", "DeepSpeedEngine"): "module",
+    ("megatron", "_BaseDataParallel"): "module",
+    ("megatron", "DistributedDataParallel"): "module",
+    ("megatron", "Float16Module"): "module",
+}
+"""Where each wrapper keeps its model, by package and class, so that no package is imported."""
+
+
+def unwrapped(model: nn.Module) -> nn.Module:
+    """Removes the wrappers of torch, Fabric, DeepSpeed and Megatron, compiled or not.
+
+    Only a wrapper's class counts, so a model's own submodule may be called ``module``.
+    """
+    outer = getattr(model, "_orig_mod", model)
+    # Wrappers forward unknown attributes, so `_orig_mod` may belong to the model within.
+    for candidate in (model, outer):
+        for kind in type(candidate).__mro__:
+            key = kind.__module__.partition(".")[0], kind.__name__
+            if key in _MODEL_ATTRIBUTES:
+                return unwrapped(getattr(candidate, _MODEL_ATTRIBUTES[key]))
+    return model
 
 
 def parts_of(model: Model) -> list[nn.Module]:

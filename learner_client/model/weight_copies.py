@@ -18,8 +18,7 @@ from torch.optim import Optimizer
 from decoupled_diloco.errors import Reason, UsageError
 from learner_client.model.devices import LateCopy
 from learner_client.model.optimizers import MASTER_GROUPS, layers_of
-from learner_client.model.subclasses import is_encoded
-from learner_client.model.tensors import local_tensor, sample_of
+from learner_client.model.tensors import is_encoded, local_tensor, sample_of
 from learner_client.model.views import View
 from learner_client.private_names import Warn
 

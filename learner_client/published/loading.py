@@ -16,9 +16,9 @@ from learner_client.errors import some_of
 from learner_client.model.derived import replacing_weights
 from learner_client.model.module_buffers import ModuleBuffers, persistent_buffers
 from learner_client.model.parameters import plain_name
+from learner_client.model.parts import unwrapped
 from learner_client.model.placement import default_placement
 from learner_client.model.tensors import local_tensor
-from learner_client.model.wrappers import unwrapped
 from learner_client.published.frozen_base import RecordedWeight, check_frozen_base
 from learner_client.published.sources import TIMEOUT_S, ModelLocation, open_published
 

@@ -20,10 +20,9 @@ from torch import Tensor
 
 from decoupled_diloco.errors import Reason
 from learner_client.model.devices import LateCopy, is_capturing
-from learner_client.model.observers import WeightObserver
 from learner_client.model.optimizers import hookable_layers
 from learner_client.model.parameters import ModuleParameters
-from learner_client.model.regions import Regions
+from learner_client.model.regions import Regions, WeightObserver
 from learner_client.model.tensors import NUM_SPREAD, local_tensor, spread_elements
 from learner_client.model.views import is_source
 from learner_client.private_names import Warn

@@ -15,9 +15,8 @@ from torch import Tensor
 
 from decoupled_diloco.errors import Reason, UsageError
 from learner_client.model.devices import LateCopy
-from learner_client.model.observers import WeightObserver
 from learner_client.model.parameters import ModuleParameters
-from learner_client.model.regions import Regions
+from learner_client.model.regions import Regions, WeightObserver
 from learner_client.model.tensors import local_tensor, sample_of
 from learner_client.model.views import is_source
 

@@ -19,7 +19,7 @@ from decoupled_diloco.layout import Layout
 from learner_client.core.learner_core import LearnerCore, PullRequest
 from learner_client.core.retention import Retention
 from learner_client.model.buffer_pool import BufferPool
-from learner_client.model.captures import Capture, HostCapture
+from learner_client.model.handles import Capture, HostCapture
 
 
 class CaptureStore:

@@ -41,8 +41,7 @@ from learner_client.core.learner_core import (
 )
 from learner_client.core.reports import Signals, StepReport
 from learner_client.data.leases.values import LeaseProgress
-from learner_client.model.captures import Capture, Kept, PushWork
-from learner_client.model.handles import Published
+from learner_client.model.handles import Capture, Kept, Published, PushWork
 from learner_client.state.captures import CaptureStore
 from learner_client.state.connection import SharedConnection
 from learner_client.state.grants import Grant, Update

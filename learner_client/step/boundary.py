@@ -28,8 +28,7 @@ from learner_client.checkpoint.training_state import TrainingState
 from learner_client.data.leased_data import LeasedData
 from learner_client.data.leases.values import LeaseProgress
 from learner_client.model.buffer_pool import BufferGuard
-from learner_client.model.captures import Capture
-from learner_client.model.handles import Published
+from learner_client.model.handles import Capture, Published
 from learner_client.state.exchange import Exchange
 from learner_client.state.grants import Update
 

@@ -16,7 +16,7 @@ from typing import Final
 
 from learner_client.core.progress import Reminder
 from learner_client.data.leased_data import LeasedData
-from learner_client.data.leases.place import LAST_MEETING, Rest
+from learner_client.data.leases.values import LAST_MEETING, Rest
 from learner_client.state.exchange import Exchange
 from learner_client.state.view import view_of
 

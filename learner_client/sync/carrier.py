@@ -29,8 +29,7 @@ from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
 from decoupled_diloco.values.versions import Version, copy_digest
 from learner_client.model.buffer_pool import host_vector, keep_buffers_in_workers
-from learner_client.model.captures import Capture, HostCapture
-from learner_client.model.handles import Published, Residual
+from learner_client.model.handles import Capture, HostCapture, Published, Residual
 from learner_client.model.parameters import (
     CapturesAhead,
     KeepsSteps,

@@ -11,8 +11,7 @@ from decoupled_diloco.rpc.wire import source_from, source_to
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.values.data_sources import UNNAMED, DataSource, LeasePlaces
 from decoupled_diloco.values.packed_places import PackedPlaces
-from learner_client.data.leases.place import Rest, ScriptPlace
-from learner_client.data.leases.values import Lease, Wish
+from learner_client.data.leases.values import Lease, Rest, ScriptPlace, Wish
 
 _BySource = Mapping[DataSource, Sequence[Lease]]
 

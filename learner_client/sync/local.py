@@ -13,8 +13,7 @@ from decoupled_diloco.values.versions import DIGEST_BYTES, Incarnation, Version
 from learner_client.checkpoint.saved_state import ResumePoint
 from learner_client.compat.prefixes import layout_matching
 from learner_client.core.connection import Event
-from learner_client.model.captures import Capture
-from learner_client.model.handles import Published, PublishedHandle
+from learner_client.model.handles import Capture, Published, PublishedHandle
 from learner_client.state.exchange import Exchange
 from learner_client.state.grants import Grant, Update
 from learner_client.sync.admission import begin_exchange

@@ -23,8 +23,7 @@ from decoupled_diloco.v1 import synchronizer_pb2, types_pb2
 from decoupled_diloco.values.versions import Incarnation
 from learner_client.core.learner_core import AnswerDecline, PullRequest, Stamp
 from learner_client.core.retry import LEAVES, REJOIN, Backoff
-from learner_client.model.captures import PushWork
-from learner_client.model.handles import Published, Residual
+from learner_client.model.handles import Published, PushWork, Residual
 from learner_client.state.grants import Grant
 from learner_client.sync.carrier import Encoded, PushFormat
 from learner_client.sync.feedback import Feedback

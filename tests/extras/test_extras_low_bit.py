@@ -14,8 +14,7 @@ from torchao.optim import AdamW4bit, AdamW8bit, AdamWFp8
 from learner_client import OptimizerState
 from learner_client.integrations.dcp import load_checkpoint, save_checkpoint
 from learner_client.model.inner_state import decode_state, encode_state
-from learner_client.model.subclasses import decoded
-from learner_client.model.tensors import local_tensor
+from learner_client.model.tensors import decoded, local_tensor
 from tests.support.learner.fleet_loops import learner_of, train_until
 from tests.support.learner.learner_kit import make_settings
 from tests.support.synchronizer.fake_learner import serving

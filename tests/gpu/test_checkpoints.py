@@ -9,8 +9,7 @@ from torch import nn
 
 from benchmarks.harness import standin
 from learner_client import Island, Learner, OptimizerState
-from learner_client.model.subclasses import plain_copy
-from learner_client.model.tensors import local_tensor
+from learner_client.model.tensors import local_tensor, plain_copy
 from tests.support.run_settings import paper_settings
 from tests.support.tiers import for_release
 

@@ -15,7 +15,7 @@ from decoupled_diloco.layout.in_flight import MAX_ON_DEVICE, MAX_STAGED, most_on
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from learner_client import Learner, ModuleParameters
 from learner_client.model import side_stream
-from learner_client.model.captures import HostCapture
+from learner_client.model.handles import HostCapture
 from learner_client.model.transfers import Transfers
 from learner_client.sync.carrier import ProcessCarrier
 from tests.support.learner.learner_kit import NAME, local_vector, make_settings, train

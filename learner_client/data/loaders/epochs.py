@@ -420,7 +420,7 @@ class Epochs[T]:
             yield
 
     def _sampler(self) -> Any:  # noqa: ANN401 - any iterable is a sampler
-        return getattr(self.loader, _sampler_name(self.loader))
+        return getattr(self.loader, inspection.sampler_name(self.loader))
 
     def _pair_with_size(self, batches: Iterator[T]) -> Iterator[tuple[T, int]]:
         # Unlike a generator, a zip goes on after a batch has raised. The sizes are endless.
@@ -474,7 +474,7 @@ class _SamplerTap:
         # With persistent workers, the loader reuses an iterator that still has the real sampler.
         if (kept := getattr(loader, "_iterator", None)) is not None:
             kept._index_sampler = self
-        with inspection.swap_attributes(loader, **{_sampler_name(loader): self}):
+        with inspection.swap_attributes(loader, **{inspection.sampler_name(loader): self}):
             batches = iter(loader)
         # This pass now reads from the tap. A later one by the script must get the real sampler.
         batches._index_sampler = loader._index_sampler
@@ -518,10 +518,6 @@ class _SizedBatches:
         count = min(self._num_asked, len(self._sizes))
         self._num_asked = 0
         return batch, sum(self._sizes.popleft() for _ in range(count))
-
-
-def _sampler_name(loader: Any) -> str:  # noqa: ANN401 - a DataLoader
-    return "sampler" if loader.batch_sampler is None else "batch_sampler"
 
 
 def _start_sampler(sampler: Iterable[Any], draws: Draws) -> Iterator[Any]:

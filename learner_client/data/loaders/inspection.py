@@ -124,6 +124,19 @@ def kind_of(loader: object) -> LoaderKind:
     return LoaderKind([type(x).__name__ for x in parts], list(map(length_of, parts)), num_workers)
 
 
+def sampler_name(loader: DataLoader[Any]) -> str:
+    """Returns the attribute from which a loader takes the indices of its batches."""
+    return "sampler" if loader.batch_sampler is None else "batch_sampler"
+
+
+def with_sampler(loader: Any, indices: object, **changes: object) -> DataLoader[Any]:  # noqa: ANN401
+    """Returns a plain ``DataLoader`` like ``loader``, which loads ``indices`` instead."""
+    result: DataLoader[Any] = DataLoader.__new__(DataLoader)
+    # Persistent workers in `_iterator` follow the old sampler. A loader refuses the assignments.
+    vars(result).update(vars(loader) | {sampler_name(loader): indices, "_iterator": None} | changes)
+    return result
+
+
 @contextlib.contextmanager
 def swap_attributes(owner: object, **values: object) -> Iterator[None]:
     """Replaces attributes until the block ends. A ``DataLoader`` would refuse the assignment."""

@@ -25,8 +25,8 @@ from learner_client.integrations.jax.shards import place_like, read_sample, star
 from learner_client.integrations.jax.state import TreeState
 from learner_client.integrations.jax.trees import Tree
 from learner_client.model.boxes import Box, shape_of
-from learner_client.model.captures import HostCapture
 from learner_client.model.export_names import ExportNames
+from learner_client.model.handles import HostCapture
 
 _LOG: Final = logging.getLogger("learner_client")
 

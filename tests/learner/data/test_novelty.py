@@ -2,7 +2,7 @@
 
 import pytest
 
-from learner_client.data.novelty import has_only_new_data
+from learner_client.data.position import has_only_new_data
 from learner_client.data.record import (
     EpochStart,
     LoaderKind,

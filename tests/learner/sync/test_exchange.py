@@ -11,7 +11,7 @@ from decoupled_diloco.layout import Strategy, TensorSpec, build_layout
 from decoupled_diloco.telemetry import logs
 from decoupled_diloco.values.versions import Incarnation, Version
 from learner_client.core.learner_core import AnswerDecline, LearnerCore, PullRequest
-from learner_client.model.captures import PushWork
+from learner_client.model.handles import PushWork
 from learner_client.state.exchange import Exchange
 from learner_client.state.grants import Grant, Update
 from tests.support.run_settings import paper_settings

@@ -17,7 +17,7 @@ from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from learner_client import Learner
 from learner_client.core.learner_core import PullRequest, Stamp
 from learner_client.data.leased_data import LeasedData
-from learner_client.model.captures import HostCapture, PushWork
+from learner_client.model.handles import HostCapture, PushWork
 from learner_client.state.exchange import Exchange
 from learner_client.state.grants import Grant, Update
 from learner_client.transport.grpc import GrpcTransport
