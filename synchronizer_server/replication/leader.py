@@ -3,7 +3,6 @@
 import asyncio
 import contextlib
 import dataclasses
-import functools
 import logging
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
 from functools import partial
@@ -39,7 +38,6 @@ from synchronizer_server.replication.messages import (
     encode_tensor,
     record_message,
     run_message,
-    state_message,
 )
 from synchronizer_server.replication.outbox import Outbox, Shipment
 from synchronizer_server.rpc.convert import check_id
@@ -345,7 +343,12 @@ class ReplicationLeader:
     def _authenticate(self, hello: pb.ReplicateHello, nonce: bytes) -> Handshake:
         """Verifies that the standby holds the run's key, before any state is kept for it."""
         standby_id = check_id(hello.standby_id, "standby_id")
-        self._check_run(hello.run_id)
+        if hello.run_id != self._settings.run_id:
+            raise DilocoError(
+                Reason.RUN_MISMATCH,
+                f"this synchronizer leads run {self._settings.run_id!r}, not "
+                f"{hello.run_id[:80]!r}; check the address",
+            )
         handshake = Handshake(
             claim=self._claim,
             standby_id=standby_id,
@@ -394,14 +397,6 @@ class ReplicationLeader:
         self._events.connected(standby_id)
         return outbox
 
-    def _check_run(self, run_id: str) -> None:
-        if run_id != self._settings.run_id:
-            raise DilocoError(
-                Reason.RUN_MISMATCH,
-                f"this synchronizer leads run {self._settings.run_id!r}, not {run_id[:80]!r}; "
-                "check the address",
-            )
-
     def _check_claim(self, claim: Claim) -> None:
         if claim.term and not self._accept_claim(claim):
             raise DilocoError(
@@ -442,7 +437,7 @@ class ReplicationLeader:
         self, outbox: Outbox, handshake: Handshake, protocol: int
     ) -> AsyncGenerator[pb.ReplicateResponse]:
         described = self._description
-        describe_run = functools.partial(
+        describe_run = partial(
             run_message,
             self._claim,
             settings=self._settings,
@@ -452,7 +447,6 @@ class ReplicationLeader:
         )
         yield describe_run(description=described)
         shipper = Shipper(self._claim, self._runner, self._known, self._damaged, protocol)
-        sent_buffers = None
         sent_files: dict[str, object] = {}
         while not outbox.closed:
             if described is not self._description:
@@ -460,13 +454,7 @@ class ReplicationLeader:
                 yield describe_run(description=described)
             if (in_sync := outbox.take_state()) is not None:
                 yield self._notice(in_sync=in_sync)
-            # Buffers go first, so that a standby with the seed also has the initial buffers.
-            if self._buffers is not None and self._buffers is not sent_buffers:
-                sent_buffers = self._buffers
-                for part in sent_buffers.messages():
-                    yield pb.ReplicateResponse(buffers=part)
-                    if (in_sync := outbox.take_state()) is not None:
-                        yield self._notice(in_sync=in_sync)
+            # Files go first, so that a standby with the seed also has the initial buffers.
             async for message in self._with_notices(outbox, self._new_files(sent_files)):
                 yield message
             shipment = outbox.take(None if self._newest is None else self._newest.cut)
@@ -480,7 +468,12 @@ class ReplicationLeader:
                     yield message
 
     async def _new_files(self, sent: dict[str, object]) -> Messages:
-        """Yields the data positions and the curves, unless ``sent`` has them by their field."""
+        """Yields the buffers, data positions and curves, unless ``sent`` has them by name."""
+        buffers = self._buffers
+        if buffers is not None and buffers is not sent.get("buffers"):
+            sent["buffers"] = buffers
+            for message in buffers.messages():
+                yield pb.ReplicateResponse(buffers=message)
         positions = self._positions
         if positions is not None and positions is not sent.get("positions"):
             sent["positions"] = positions
@@ -506,9 +499,9 @@ class ReplicationLeader:
                     yield self._notice(in_sync=in_sync)
 
     def _notice(self, *, in_sync: bool) -> pb.ReplicateResponse:
-        notice = state_message(in_sync=in_sync, num_callers_needed=self.num_callers_needed)
-        notice.state.MergeFrom(self.news())
-        return notice
+        state = pb.ReplicaState(in_sync=in_sync, num_callers_needed=self.num_callers_needed)
+        state.MergeFrom(self.news())
+        return pb.ReplicateResponse(state=state)
 
     def _known(self) -> Persisted:
         assert self._newest is not None, "a record was sent"

@@ -151,12 +151,6 @@ def run_message(
     return pb.ReplicateResponse(run=with_flags(run))
 
 
-def state_message(*, in_sync: bool, num_callers_needed: int | None = None) -> pb.ReplicateResponse:
-    """Notifies a standby whether it is in sync, and of a stall; see `Stall.num_callers_needed`."""
-    state = pb.ReplicaState(in_sync=in_sync, num_callers_needed=num_callers_needed)
-    return pb.ReplicateResponse(state=state)
-
-
 def own_node() -> str:
     """Returns the Kubernetes node of this process, as the chart passes it; empty elsewhere."""
     return os.environ.get("KUBERNETES_NODE_NAME", "")

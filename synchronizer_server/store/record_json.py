@@ -16,6 +16,7 @@ new data belongs there.
 import json
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Annotated, Any, Final, NamedTuple, get_type_hints
 from weakref import WeakValueDictionary
 
@@ -139,27 +140,26 @@ def record_from_dict(value: object) -> RoundRecord:
     """
     fields = _in_todays_format(value)
     extensions = dict(take(fields, "extensions", form_of(dict), "record"))
-    where = "record.extensions"
     own = Extensions(
-        term_ends=convert(extensions.pop("term_ends", []), _TermEnds, f"{where}.term_ends"),
-        fine_tuned_from=convert(
-            extensions.pop("fine_tuned_from", 0), Count, f"{where}.fine_tuned_from"
-        ),
-        scripts=convert(extensions.pop("scripts", []), _Scripts, f"{where}.scripts"),
-        corpus=convert(extensions.pop("corpus", ""), str, f"{where}.corpus"),
-        flattening=convert(
-            extensions.pop("flattening", ["", ""]), tuple[str, str], f"{where}.flattening"
-        ),
-        losses=convert(extensions.pop("losses", []), _Losses, f"{where}.losses"),
+        term_ends=_take_extension(extensions, "term_ends", _TermEnds, []),
+        fine_tuned_from=_take_extension(extensions, "fine_tuned_from", Count, 0),
+        scripts=_take_extension(extensions, "scripts", _Scripts, []),
+        corpus=_take_extension(extensions, "corpus", str, ""),
+        flattening=_take_extension(extensions, "flattening", tuple[str, str], ["", ""]),
+        losses=_take_extension(extensions, "losses", _Losses, []),
     )
     try:
         data = _take_data(fields, extensions)
         unknown = {key: canonical_json(value) for key, value in extensions.items()}
     except ValueError as error:
-        raise corrupt(where, str(error)) from error
+        raise corrupt("record.extensions", str(error)) from error
     record: RoundRecord = _PLAIN_FIELDS.read(fields, "record")
     _check_versions(record)
     return replace(record, data=data, extensions=replace(own, unknown=unknown))
+
+
+def _take_extension(extensions: dict[str, object], key: str, kind: Any, empty: object) -> Any:  # noqa: ANN401
+    return convert(extensions.pop(key, empty), kind, f"record.extensions.{key}")
 
 
 def table_from_json(text: str | bytes) -> LearnerTable:
@@ -214,10 +214,7 @@ def _take_data(fields: dict[str, object], extensions: dict[str, object]) -> Data
         ValueError: a source or a list of ranges is invalid.
     """
     where = "record.extensions"
-
-    def extension(key: str, kind: Any, empty: object) -> Any:  # noqa: ANN401
-        return convert(extensions.pop(key, empty), kind, f"{where}.{key}")
-
+    extension = partial(_take_extension, extensions)
     counts: _Data = take(fields, "data", form_of(_Data), "record")
     plain = DataSource(UNNAMED, counts.length, extension("seed", str, ""))
     detailed = _add_details(plain, extension("details", str, ""), f"{where}.details")
