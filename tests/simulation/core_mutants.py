@@ -284,6 +284,7 @@ def _child(core: Path, output: Path, tests: tuple[str, ...]) -> int:
     import pytest
 
     import synchronizer_server
+    from tests.simulation.stale_mutants import refusing_stale_code
 
     for name in [n for n in sys.modules if n.startswith("synchronizer_server.core")]:
         del sys.modules[name]
@@ -305,7 +306,8 @@ def _child(core: Path, output: Path, tests: tuple[str, ...]) -> int:
     options += ["-p", "asyncio", "-p", "timeout", "-p", "hypothesispytest"]
     options += ["-c", str(ROOT / "pyproject.toml")]
     text, code = io.StringIO(), 0
-    with redirect_stdout(text), redirect_stderr(text):
+    copied = set(map(str, core.rglob("*.py")))
+    with redirect_stdout(text), redirect_stderr(text), refusing_stale_code(copied):
         for name in tests:  # file by file: most faults are found by the first
             code = code or int(pytest.main([*options, str(CORE_TESTS / f"test_{name}.py")]))
     from synchronizer_server.core import rounds

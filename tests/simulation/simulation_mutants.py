@@ -2,7 +2,7 @@
 
 Run as a script: ``python tests/simulation/simulation_mutants.py [name ...]``. One process imports
 what is heavy and forks once per mutant; the child imports the mutated source and simulates until an
-invariant breaks.
+invariant breaks. A mutant that only breaks the code is an error; see `stale_mutants`.
 """
 
 import gc
@@ -420,7 +420,7 @@ SHARD_MUTANTS = (
            "        while True:\n            try:\n",
            "        return release\n        while True:\n            try:\n"),
     Mutant("a_silent_shard_is_waited_for", f"{SHARDS}.links",
-           "limit_s = self._timeout_s\n", "limit_s = None\n"),
+           "limit_s = self._timeout_s\n", "limit_s = 1e9\n"),
     Mutant("a_lost_volume_is_waited_for", COORDINATOR,
            "if error.reason in LOST and self._deps.replicas is None:", "if False:"),
     Mutant("a_run_is_seeded_over_the_rounds_of_its_shards", GROUP,
@@ -534,13 +534,21 @@ def run(mutant: Mutant) -> str:
 
 def _first_failure(mutant: Mutant) -> str:
     assert not any(name.startswith(PACKAGES) for name in sys.modules), "imported before"
-    for module in {edit[0] for edit in mutant.edits}:
-        sys.meta_path.insert(0, _Mutated(module, mutant))
+    from tests.simulation.stale_mutants import refusing_stale_code
+
+    loaders = [_Mutated(module, mutant) for module in {edit[0] for edit in mutant.edits}]
+    sys.meta_path[:0] = loaders
+    with refusing_stale_code({loader.path for loader in loaders}):
+        return _simulate(mutant)
+
+
+def _simulate(mutant: Mutant) -> str:
     from tests.simulation.harness.oracle import BeyondGuaranteesError
     from tests.simulation.harness.run import run_seed
     from tests.simulation.relay_scenarios import RELAY_SCENARIOS
     from tests.simulation.shard_scenarios import SHARD_SCENARIOS
     from tests.simulation.simulation_scenarios import SCENARIOS
+    from tests.simulation.stale_mutants import STALE
 
     def seed_with_shards(seed: int) -> None:
         run_seed(seed, has_shards=True)
@@ -563,6 +571,8 @@ def _first_failure(mutant: Mutant) -> str:
             simulate(seed)
         except BeyondGuaranteesError:
             continue
+        except STALE:
+            raise
         except Exception as error:
             what = str(error).partition("\n")[0]
             return f"{simulate.__name__}({seed}): {type(error).__name__}: {what[:120]}"
