@@ -244,7 +244,7 @@ class Server:
         if (node := self.node) is None:
             return
         if node.assembled is not None:
-            node.assembled.engine.deps.warnings.set(Reason.STORE_CORRUPT, "store", message)
+            node.assembled.engine.warnings.set(Reason.STORE_CORRUPT, "store", message)
         elif message not in ("", self._last_damage):
             # Opening a journal may wait, which an election must not.
             self._check_runner.submit(partial(self._journal_damage, message, node.ended_at))

@@ -2,7 +2,7 @@
 
 import time
 import timeit
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from functools import cache
 from typing import Final
 
@@ -48,12 +48,10 @@ class AutoCodecs:
 
     Args:
         state: state of the core; only read.
-        size_of: returns the number of elements of a fragment.
     """
 
-    def __init__(self, state: CoreState, size_of: Callable[[int], int]) -> None:
+    def __init__(self, state: CoreState) -> None:
         self._state = state
-        self._size_of = size_of
         is_used = AUTO in (state.settings.codec_up, state.settings.codec_down)
         self._choice = CodecChoice([measure_cost(x) for x in AUTO_CODECS] if is_used else [])
 
@@ -61,14 +59,14 @@ class AutoCodecs:
         """See `CodecChoice.observe`."""
         self._choice.observe(learner_id, num_bytes, seconds)
 
-    def up(self, learner_id: str, fragment: int) -> str:
+    def up(self, learner_id: str, num_elements: int) -> str:
         """Returns the codec for a push, chosen for that learner's link."""
-        return self._choose(self._state.settings.codec_up, [learner_id], fragment)
+        return self._choose(self._state.settings.codec_up, [learner_id], num_elements)
 
-    def down(self, fragment: int) -> str:
+    def down(self, num_elements: int) -> str:
         """Returns the codec for an update. All learners share it, so the slowest link decides."""
         learner_ids = (x.learner_id for x in self._state.roster.taking_part())
-        return self._choose(self._state.settings.codec_down, learner_ids, fragment)
+        return self._choose(self._state.settings.codec_down, learner_ids, num_elements)
 
     def compresses(self, chosen: str) -> bool:
         """Whether zstd would shorten the transfer of an update to the slowest learner."""
@@ -90,11 +88,11 @@ class AutoCodecs:
         is_fast = self._choice.has_carried(learner_id, MAX_CHUNK_BYTES, _CHUNK_S)
         return MAX_CHUNK_BYTES if is_fast else CHUNK_BYTES
 
-    def _choose(self, setting: str, learner_ids: Iterable[str], fragment: int) -> str:
+    def _choose(self, setting: str, learner_ids: Iterable[str], num_elements: int) -> str:
         if setting != AUTO:
             return ""
         learner_ids = list(learner_ids)
         if (byte_s := self._choice.byte_s(learner_ids)) is None:
             return _UNMEASURED_CODEC
         interval_s = self._state.pace.opening_interval_s()
-        return self._choice.choose(byte_s, self._size_of(fragment), interval_s)
+        return self._choice.choose(byte_s, num_elements, interval_s)

@@ -92,6 +92,27 @@ def difference(published: Floats, older: Floats) -> Floats:
     return Sum(published, Term(older, -1.0)).dense()
 
 
+def shift_to(
+    published: Floats,
+    read_base: Callable[[], FragmentState],
+    read_update: Callable[[], Vector] | None,
+) -> Vector | None:
+    """Returns the shift for `Merger.add`, or None if its files are damaged. It blocks.
+
+    Args:
+        published: the published copy, fp32 [n].
+        read_base: rebuilds the push's base.
+        read_update: returns the update from that base, if that `is_previous`. It must then be
+            used, because subtracting the two copies would round differently.
+    """
+    try:
+        return read_update() if read_update else difference(published, read_base().published)
+    except DilocoError as error:
+        # Do not fail: the push is accepted, and this process may hold the run's only intact copy.
+        logger.error("a push is merged without being rebased: %s", error)
+        return None
+
+
 def merges_between(earlier_step: int, global_step: int, num_fragments: int) -> int:
     """Counts the merges of the fragment of round ``global_step`` since an earlier global step.
 

@@ -145,6 +145,11 @@ class UpdateHistory:
         chain = self._histories[fragment].chain
         return chain[-1] if chain else None
 
+    def is_previous(self, fragment: int, base: Version) -> bool:
+        """Whether the newest update of a fragment builds on ``base``, an older version."""
+        newest = self.newest_update(fragment)
+        return bool(newest and newest.base and newest.base.digest == base.digest)
+
     def publish(self, update: Update, state: FragmentState) -> None:
         """Publishes a new version. A full update ends the history of its fragment."""
         fragment = update.fragment

@@ -69,7 +69,7 @@ def sample(sources: Sources) -> Callable[[], bytes]:
     store = _store(sources, status, engine)
     published_s = None
     if engine is not None and engine.timings.published_at is not None:
-        published_s = engine.deps.clock() - engine.timings.published_at
+        published_s = engine.clock() - engine.timings.published_at
 
     def encode() -> bytes:
         values = {

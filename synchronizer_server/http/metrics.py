@@ -349,7 +349,7 @@ def _put_engine(sheet: Sheet, engine: Engine) -> None:
     totals = engine.totals
     timings = engine.timings
     state = engine.core.state
-    now = engine.deps.clock()
+    now = engine.clock()
     for (outcome, reason), number in totals.answers.items():
         sheet.put("diloco_pushes_total", number, outcome=str(outcome), reason=reason)
     for (leg, codec), num_bytes in totals.bytes_by_codec.items():
@@ -357,10 +357,10 @@ def _put_engine(sheet: Sheet, engine: Engine) -> None:
     sheet.summary(
         "diloco_inner_steps_per_merge", count=totals.measured_h_rounds, total=totals.measured_h_sum
     )
-    sheet.put("diloco_sync_interval", engine.deps.settings.sync_interval)
+    sheet.put("diloco_sync_interval", engine.settings.sync_interval)
     sheet.put("diloco_sums_lost_total", engine.fragments.num_sums_lost)
     sheet.put("diloco_inflight_bytes", engine.pending_pushes.staged_bytes)
-    sheet.put("diloco_inflight_limit_bytes", engine.deps.max_staged_bytes)
+    sheet.put("diloco_inflight_limit_bytes", engine.max_staged_bytes)
     sheet.put("diloco_membership_up", timings.membership_failure is None)
     if state.num_fragments:
         sheet.put("diloco_pace_seconds", state.pace.opening_interval_s(), part="opening")
@@ -374,7 +374,7 @@ def _put_engine(sheet: Sheet, engine: Engine) -> None:
     for name, histogram in timings.histograms.items():
         sheet.histogram(name, histogram)
     _put_snapshots(sheet, engine, now)
-    _put_warnings(sheet, engine.deps.warnings)
+    _put_warnings(sheet, engine.warnings)
 
 
 def _put_warnings(sheet: Sheet, warnings: RunWarnings) -> None:

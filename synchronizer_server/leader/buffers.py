@@ -15,7 +15,6 @@ may be changed by a learner that returns.
 import asyncio
 import dataclasses
 import logging
-from collections.abc import Callable
 from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason
@@ -29,7 +28,7 @@ from decoupled_diloco.storage.buffer_sets import (
 )
 from decoupled_diloco.telemetry.logs import ChangeLogger
 from decoupled_diloco.v1.buffers_pb2 import BufferOffer
-from synchronizer_server.leader.dependencies import Dependencies
+from synchronizer_server.leader.term import LeaderTerm
 from synchronizer_server.tasks import shield
 
 logger = logging.getLogger(__name__)
@@ -52,17 +51,13 @@ class PublishedBuffers:
 
     A change is finished even if its learner disconnects, so that memory and store agree.
 
-    Args:
-        is_closed: whether the engine has stopped; a follower may own the store by then.
-
     Attributes:
         current: the set that is served; None before the first.
         uploads: the offers whose payload is arriving.
     """
 
-    def __init__(self, deps: Dependencies, is_closed: Callable[[], bool]) -> None:
-        self._deps = deps
-        self._is_closed = is_closed
+    def __init__(self, term: LeaderTerm) -> None:
+        self._term = term
         self._lock = asyncio.Lock()
         self._merge: _Merge | None = None
         self._log = ChangeLogger(logger)
@@ -71,10 +66,10 @@ class PublishedBuffers:
 
     async def load(self) -> None:
         """Reads the stored set. Damage does not stop the run, since learners offer a new one."""
-        if not self._deps.core.state.seeded:
+        if not self._term.state.seeded:
             return  # the next seeder uploads its own buffers
         try:
-            stored = await self._deps.store_runner.submit(self._deps.store.read_buffers)
+            stored = await self._term.store_runner.submit(self._term.store.read_buffers)
         except DilocoError as error:
             logger.error("%s; the next set that a learner offers will replace it", error.message)
             return
@@ -83,7 +78,7 @@ class PublishedBuffers:
 
     def wants(self, offer: BufferOffer) -> bool:
         """Whether an offer would replace the current set. The first offer for a step wins."""
-        state = self._deps.core.state
+        state = self._term.state
         current = self.current
         if not state.seeded:
             return state.seeder == (offer.learner_id, incarnation_from(offer.incarnation))
@@ -99,7 +94,7 @@ class PublishedBuffers:
     def awaits(self, offer: BufferOffer) -> bool:
         """Whether a mean is waiting for this offer."""
         merge = self._merge
-        state = self._deps.core.state
+        state = self._term.state
         if merge is None or offer.learner_id in merge.learners:
             return False
         steps = (merge.global_step, offer.buffers.global_step)
@@ -163,7 +158,7 @@ class PublishedBuffers:
             if not is_awaited and not self.wants(offer):
                 return
             if offered is not None:
-                await self._deps.tensors_runner.submit(lambda: self._check(offered))
+                await self._term.tensors_runner.submit(lambda: self._check(offered))
             if not is_awaited:
                 await self._close_merge()
                 await self._replace(offer, offered)
@@ -176,15 +171,15 @@ class PublishedBuffers:
         kept = dataclasses.replace(chosen, global_step=offer.buffers.global_step)
         await self._keep(kept)
         if offered is not None and offer.num_tokens:
-            mean = await self._deps.tensors_runner.submit(lambda: BufferMean(kept))
+            mean = await self._term.tensors_runner.submit(lambda: BufferMean(kept))
             self._merge = _Merge(global_step=offer.buffers.global_step, mean=mean)
 
     async def _add(self, merge: _Merge, offer: BufferOffer, offered: BufferSet | None) -> None:
-        roster = self._deps.core.state.roster
+        roster = self._term.state.roster
         learner = roster.find(offer.learner_id)
         if offered is not None and offer.num_tokens and learner and not learner.quarantine:
             tokens = offer.num_tokens
-            await self._deps.tensors_runner.submit(lambda: merge.mean.add(offered, tokens))
+            await self._term.tensors_runner.submit(lambda: merge.mean.add(offered, tokens))
         merge.learners.add(offer.learner_id)
         if all(x.learner_id in merge.learners for x in roster.taking_part()):
             await self._close_merge()
@@ -193,7 +188,7 @@ class PublishedBuffers:
         if (merge := self._merge) is None:
             return
         try:
-            mean = await self._deps.tensors_runner.submit(merge.mean.result)
+            mean = await self._term.tensors_runner.submit(merge.mean.result)
             if mean != self.current:
                 await self._keep(mean)
         finally:
@@ -201,14 +196,14 @@ class PublishedBuffers:
             merge.closed.set()
 
     async def _keep(self, buffers: BufferSet) -> None:
-        if self._is_closed():
+        if self._term.closed:  # A follower may own the store by now.
             raise DilocoError(Reason.DRAINING, "the synchronizer is stopping; try again")
         # A mean that began before `narrow_constants` must not bring a dropped constant back.
-        known = self.current.constants if self.current and self._deps.core.state.seeded else None
+        known = self.current.constants if self.current and self._term.state.seeded else None
         if known is not None and buffers.constants is not None:
             buffers = dataclasses.replace(buffers, constants=known & buffers.constants)
         try:
-            await self._deps.store_runner.submit(lambda: self._deps.store.keep_buffers(buffers))
+            await self._term.store_runner.submit(lambda: self._term.store.keep_buffers(buffers))
         except DilocoError as error:
             message = f"the buffers could not be stored: {error.message}"
             self._log.log("buffers", str(error.reason), message, level=logging.WARNING)
@@ -218,7 +213,7 @@ class PublishedBuffers:
 
     def _check(self, offered: BufferSet) -> None:
         arrays = offered.float_arrays()
-        if not self._deps.core.state.seeded:
+        if not self._term.state.seeded:
             return  # the initial values are the model's own, whatever they are
         before = {} if self.current is None else self.current.float_arrays()
         if names := newly_non_finite(arrays, before):
@@ -229,8 +224,8 @@ class PublishedBuffers:
 
     def _publish(self, buffers: BufferSet) -> None:
         self.current = buffers
-        if self._deps.replicas is not None:
-            self._deps.replicas.leader.send_buffers(buffers)
+        if self._term.replicas is not None:
+            self._term.replicas.leader.send_buffers(buffers)
 
     def _full_syncs(self, global_step: int) -> int:
-        return global_step // max(self._deps.committer.updates.num_fragments, 1)
+        return global_step // max(self._term.updates.num_fragments, 1)

@@ -24,7 +24,7 @@ from decoupled_diloco.v1 import types_pb2
 from decoupled_diloco.values.curves import Point, sampled
 from synchronizer_server.core.events import StepReported
 from synchronizer_server.core.roster import LearnerState
-from synchronizer_server.leader.dependencies import Dependencies
+from synchronizer_server.leader.term import LeaderTerm
 
 logger = logging.getLogger(__name__)
 
@@ -47,14 +47,14 @@ class Chronicler:
         has_news: whether there is a reason to store it again.
     """
 
-    def __init__(self, deps: Dependencies, save_soon: Callable[[], None]) -> None:
-        self._deps = deps
-        self._state = deps.core.state
+    def __init__(self, term: LeaderTerm, save_soon: Callable[[], None]) -> None:
+        self._term = term
+        self._state = term.state
         self._save_soon = save_soon
         self._chronicle = Chronicle(began=wall(), first_step=self._state.committed)
         self._waits = Waits({})
         self.has_news = False
-        deps.journal.observers.append(self._record)
+        term.journal.observers.append(self._record)
 
     def load(self, data: bytes) -> None:
         """Continues a stored chronicle, if there is one."""
@@ -72,7 +72,7 @@ class Chronicler:
         waits.end_all(wall())
         chronicle.waits = waits.totals
         # JSON has no infinity.
-        settings = asdict(self._deps.settings).items()
+        settings = asdict(self._term.settings).items()
         chronicle.settings = {name: "inf" if x == math.inf else x for name, x in settings}
         # Unlike the status, a file cannot wait to see whether a script has a further stage.
         is_complete = self._state.finished or self._state.have_passes_ended(math.inf)

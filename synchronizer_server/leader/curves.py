@@ -18,7 +18,6 @@ import logging
 import math
 import statistics
 from collections import defaultdict, deque
-from collections.abc import Callable
 from dataclasses import replace
 from typing import Final
 
@@ -28,12 +27,10 @@ from decoupled_diloco.rpc.wire import curves_to, malformed
 from decoupled_diloco.storage.snapshots import SnapshotName
 from decoupled_diloco.v1 import admin_pb2 as pb
 from decoupled_diloco.values.curves import MAX_NAMES, Curves, Point, RunningMean, sampled
-from synchronizer_server.core.data.records import WentBack
 from synchronizer_server.core.effects import RoundSummary
 from synchronizer_server.core.roster import Learner
 from synchronizer_server.leader.chronicler import Chronicler
-from synchronizer_server.leader.dependencies import Dependencies
-from synchronizer_server.leader.fragments import Spawn
+from synchronizer_server.leader.term import LeaderTerm
 from synchronizer_server.store.curves import CurveWriter
 
 logger = logging.getLogger(__name__)
@@ -53,29 +50,23 @@ _CONFIRM_S: Final = 5.0
 class RunCurves:
     """The curves during one term.
 
-    Args:
-        spawn: starts a task that ends with the term.
-        is_closed: returns whether the term has ended, so that a follower may own the store.
-
     Attributes:
         current: the curves now. The object never changes, so any thread may read it.
     """
 
-    def __init__(self, deps: Dependencies, spawn: Spawn, is_closed: Callable[[], bool]) -> None:
-        self._deps = deps
-        self._spawn = spawn
-        self._is_closed = is_closed
-        self.chronicler = Chronicler(deps, self.save_soon)
-        self._writer = CurveWriter(deps.store)
-        self._first_step = deps.core.state.committed
+    def __init__(self, term: LeaderTerm) -> None:
+        self._term = term
+        self.chronicler = Chronicler(term, self.save_soon)
+        self._writer = CurveWriter(term.store)
+        self._first_step = term.state.committed
         # Exists while a write is requested and has not begun, and is set when that write ends.
         self._next_write: asyncio.Event | None = None
         self._write_task: asyncio.Task[object] | None = None
-        self._written_at = deps.clock()
+        self._written_at = term.clock()
         self._is_term_ending = asyncio.Event()
         self._has_dropped_names = False
         self._sketch: tuple[Curves | None, pb.Curves] = None, pb.Curves()
-        self.current = Curves(term=deps.core.state.term)
+        self.current = Curves(term=term.state.term)
         self._written = self.current  # what the store holds, or is being given
         # The last steps of the two newest writes. A standby may still be storing the newer one.
         self._stored_steps = deque([0, 0], maxlen=2)
@@ -84,11 +75,12 @@ class RunCurves:
         self._finite_steps: dict[str, int] = {}
         self._mean_losses: dict[str, RunningMean] = defaultdict(RunningMean)
 
-    def load(self, went_back: WentBack | None) -> None:
+    def load(self) -> None:
         """Reads the stored curves, and drops the points of discarded rounds; blocks."""
+        went_back = self._term.went_back
         restored_term = went_back.term if went_back else 0
         try:
-            stored = self._deps.store.read_curves()
+            stored = self._term.store.read_curves()
         except DilocoError as error:
             logger.error("the run's curves begin anew: %s", error.message)
             stored = None
@@ -99,7 +91,7 @@ class RunCurves:
         # Curves that are older than the last restore still have the points that it discarded.
         if went_back is not None and stored.term < restored_term:
             kept = kept.until(SnapshotName.parse(went_back.snapshot).global_step)
-        rows = self._deps.core.state.extensions.losses
+        rows = self._term.state.extensions.losses
         ending = (Point(a, b, math.nan if x is None else x, n) for a, b, x, n in rows)
         kept = kept.with_ending(tuple(x for x in ending if x.global_step <= self._first_step))
         self.current = replace(kept, term=self.current.term, restored_term=restored_term)
@@ -108,7 +100,7 @@ class RunCurves:
 
     def on_loss(self, learner_id: str, loss: float) -> None:
         """Takes a step's loss. One that is not finite is a warning, until a sync of finite ones."""
-        warnings = self._deps.warnings
+        warnings = self._term.warnings
         if not math.isfinite(loss):
             self._finite_steps[learner_id] = 0
             message = f"it reported a loss of {loss}. Check its data, learning rate and precision"
@@ -117,7 +109,7 @@ class RunCurves:
         self._mean_losses[learner_id].add(loss)
         if learner_id in self._finite_steps:
             self._finite_steps[learner_id] += 1
-            if self._finite_steps[learner_id] >= self._deps.core.state.settings.sync_interval:
+            if self._finite_steps[learner_id] >= self._term.state.settings.sync_interval:
                 del self._finite_steps[learner_id]
                 warnings.resolve(Reason.LOSS_NOT_FINITE, learner_id)
 
@@ -127,7 +119,7 @@ class RunCurves:
 
     def before_commit(self, summary: RoundSummary) -> None:
         """Fixes a round's loss, and leaves the curve's end in the extensions for its record."""
-        state = self._deps.core.state
+        state = self._term.state
         loss = self._loss_of(summary)
         point = None if loss is None else Point(summary.global_step, state.num_tokens, loss)
         self._committing = point
@@ -161,10 +153,10 @@ class RunCurves:
 
     def on_round(self) -> None:
         """Adds the loss of the round that was committed last, and is now published."""
-        state = self._deps.core.state
+        state = self._term.state
         if self._committing is not None:
             self.current = self.current.with_loss(self._committing)
-        is_due = self._deps.clock() >= self._written_at + _LOSSES_EVERY_S
+        is_due = self._term.clock() >= self._written_at + _LOSSES_EVERY_S
         if is_due or state.finished or state.are_all_resting:
             self.save_soon()
 
@@ -174,7 +166,7 @@ class RunCurves:
         Raises:
             DilocoError: MALFORMED for a copy that was not published; CONFIG_INVALID for names.
         """
-        state = self._deps.core.state
+        state = self._term.state
         step = request.global_step
         if 0 < request.term < state.term and (
             step > self._first_step or request.term < self.current.restored_term
@@ -208,12 +200,12 @@ class RunCurves:
 
     def save_soon(self) -> None:
         """Stores and replicates the curves in the background, if they have changed."""
-        has_news = self.chronicler.has_news and self._deps.core.state.seeded
+        has_news = self.chronicler.has_news and self._term.state.seeded
         has_changed = has_news or self.current is not self._written
-        if has_changed and self._next_write is None and not self._is_closed():
+        if has_changed and self._next_write is None and not self._term.closed:
             self._next_write = asyncio.Event()
             if self._write_task is None or self._write_task.done():
-                self._write_task = self._spawn(self._save())
+                self._write_task = self._term.spawn(self._save())
 
     async def flush(self, timeout_s: float) -> None:
         """Stores the curves without a pause, at the end of the term."""
@@ -230,9 +222,9 @@ class RunCurves:
             curves = self.with_chronicle()
             # A point that arrives from here on is not in `curves`, so it needs another write.
             self._next_write = None
-            self._written_at = self._deps.clock()
-            if self._deps.replicas is not None:
-                self._deps.replicas.leader.send_curves(curves)
+            self._written_at = self._term.clock()
+            if self._term.replicas is not None:
+                self._term.replicas.leader.send_curves(curves)
             if await self._writer.write(curves):
                 self._stored_steps.append(max((x.global_step for x in curves.training), default=0))
             else:

@@ -12,10 +12,8 @@ from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1.types_pb2 import Clock
 from decoupled_diloco.values.versions import Version
 from synchronizer_server.fragments.updates import FULL_CODEC
-from synchronizer_server.leader.dependencies import Dependencies
-from synchronizer_server.leader.fragments import Fragments, Spawn
+from synchronizer_server.leader.term import LeaderTerm
 from synchronizer_server.leader.yielding import Yielder
-from synchronizer_server.stats.totals import Totals
 
 logger = logging.getLogger(__name__)
 
@@ -39,40 +37,29 @@ class _Reader:
 
 
 class Cuts:
-    """The readers of one term. Each renews its cut before a fragment, and during a long fetch.
+    """The readers of one term. Each renews its cut before a fragment, and during a long fetch."""
 
-    Args:
-        fragments: keeps the versions that readers lack.
-        totals: counts the bytes that they read.
-        spawn: starts a task that ends with the term.
-    """
-
-    def __init__(
-        self, deps: Dependencies, fragments: Fragments, totals: Totals, spawn: Spawn
-    ) -> None:
-        self._deps = deps
-        self._fragments = fragments
-        self._totals = totals
-        self._spawn = spawn
+    def __init__(self, term: LeaderTerm) -> None:
+        self._term = term
         self._readers: dict[int, _Reader] = {}
         self._is_ticking = False
 
     async def lend(self, loan: pb.LendCutRequest, clock: Clock) -> pb.Cut:
         """Returns the reader's cut; it has no versions if the reader is done or must ask again."""
-        held = held_from(loan.held, self._deps.committer.updates.num_fragments)
+        held = held_from(loan.held, self._term.updates.num_fragments)
         if (reader := self._readers.get(loan.reader_id)) is None:
             return pb.Cut() if loan.ends_cut else await self._begin(loan, held, clock)
-        reader.asked_at = self._deps.clock()
+        reader.asked_at = self._term.clock()
         arrived = [p for p, version in reader.lacking.items() if held.get(p) == version]
         for fragment in arrived:
             del reader.lacking[fragment]
-            num_bytes = 4 * self._deps.committer.num_elements(fragment)
-            self._totals.record_update(None, num_bytes, FULL_CODEC)
+            num_bytes = 4 * self._term.merger.num_elements(fragment)
+            self._term.totals.record_update(None, num_bytes, FULL_CODEC)
         if loan.ends_cut:
             del self._readers[loan.reader_id]
             return pb.Cut()
         if arrived:
-            await reader.yielder.wait(self._deps.settings.retained_updates - 1)
+            await reader.yielder.wait(self._term.settings.retained_updates - 1)
         return reader.cut
 
     async def _begin(
@@ -82,19 +69,19 @@ class Cuts:
         others = {x.cut.clock.own_step for x in self._readers.values()} - {clock.own_step}
         if (len(others) >= MAX_CUTS and not clock.is_final) or len(self._readers) >= _MAX_READERS:
             return pb.Cut(num_readers_ahead=len(self._readers))
-        self._fragments.check_serving()
-        versions = dict(enumerate(self._deps.committer.updates.versions()))
-        addresses = self._fragments.addresses
+        self._term.fragments.check_serving()
+        versions = dict(enumerate(self._term.updates.versions()))
+        addresses = self._term.fragments.addresses
         reader = self._readers[loan.reader_id] = _Reader(
             name=loan.watcher_id,
             cut=pb.Cut(versions=held_to(versions), clock=clock, shard_addresses=addresses),
             lacking={p: version for p, version in versions.items() if held.get(p) != version},
-            yielder=Yielder(self._deps.core.state, self._deps.clock),
-            asked_at=self._deps.clock(),
+            yielder=Yielder(self._term.state, self._term.clock),
+            asked_at=self._term.clock(),
         )
         if not self._is_ticking:
             self._is_ticking = True
-            self._spawn(self._tick())
+            self._term.spawn(self._tick())
         await self._keep()
         return reader.cut
 
@@ -102,7 +89,7 @@ class Cuts:
         while self._readers:
             await asyncio.sleep(_TICK_S)
             for key, reader in list(self._readers.items()):
-                if self._deps.clock() > reader.asked_at + SILENCE_S:
+                if self._term.clock() > reader.asked_at + SILENCE_S:
                     logger.warning("reader %s has fallen silent, and loses its cut", reader.name)
                     del self._readers[key]
             await self._keep()
@@ -113,6 +100,6 @@ class Cuts:
         # A shard cannot keep a version if it is lost, or already one round ahead. The reader
         # fetches that round's fragment first, so it notices at once and asks for a new cut.
         with contextlib.suppress(DilocoError):
-            await self._fragments.keep_only(
+            await self._term.fragments.keep_only(
                 {item for reader in self._readers.values() for item in reader.lacking.items()}
             )

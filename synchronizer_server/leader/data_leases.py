@@ -14,7 +14,6 @@ from synchronizer_server.core.data.records import DataLease
 from synchronizer_server.core.state import CoreState
 from synchronizer_server.core.waits import claimants_text
 from synchronizer_server.leader.engine import Engine
-from synchronizer_server.leader.incarnations import require_current
 from synchronizer_server.rpc.convert import check_id, source_claims_from, wishes_from
 
 
@@ -29,7 +28,7 @@ async def lease_data(engine: Engine, request: pb.LeaseDataRequest) -> pb.LeaseDa
             FENCED, LEASE_LOST or MALFORMED.
     """
     check_id(request.request_id, "request_id")
-    require_current(engine, request.learner_id, incarnation_from(request.incarnation))
+    engine.require_current(request.learner_id, incarnation_from(request.incarnation))
     response = pb.LeaseDataResponse()
     if request.returned:
         _take_back(engine, request)
@@ -44,7 +43,7 @@ async def lease_data(engine: Engine, request: pb.LeaseDataRequest) -> pb.LeaseDa
 
 
 def _grant(engine: Engine, request: pb.LeaseDataRequest) -> Iterable[pb.SourceLeases]:
-    state = engine.core.state
+    state = engine.state
     if state.data is None:
         raise DilocoError(
             Reason.CONFIG_CONFLICT,
@@ -55,7 +54,7 @@ def _grant(engine: Engine, request: pb.LeaseDataRequest) -> Iterable[pb.SourceLe
     wishes = wishes_from(request.wishes)
     wanted = [wish.source for wish in wishes]
     check_sources(state, wanted)
-    _check_claims_ended(state, engine.deps.clock())
+    _check_claims_ended(state, engine.clock())
     sources = state.data.sources
     before = [sources[source.name].source for source in wanted if source.name in sources]
     effects = engine.handle(
@@ -66,7 +65,7 @@ def _grant(engine: Engine, request: pb.LeaseDataRequest) -> Iterable[pb.SourceLe
             wishes=wishes,
         )
     )
-    require_current(engine, request.learner_id, incarnation)  # it may have lost its leases
+    engine.require_current(request.learner_id, incarnation)  # it may have lost its leases
     engine.fine_tuning.observe()
     for source in before:
         _warn_of_new_order(engine, request.learner_id, source, sources[source.name].source)
@@ -87,7 +86,7 @@ def _check_claims_ended(state: CoreState, now: float) -> None:
 def _warn_of_new_order(
     engine: Engine, learner_id: str, before: DataSource, now: DataSource
 ) -> None:
-    leases = engine.core.state.data
+    leases = engine.state.data
     assert leases is not None, "checked"
     if before.first_length != now.first_length or before.seed == now.seed:
         return
@@ -97,7 +96,7 @@ def _warn_of_new_order(
         earlier = f"{now.given_name!r} had none before it had its name"
     else:
         return
-    engine.deps.warnings.warn(
+    engine.warnings.warn(
         Reason.SEED_DIFFERS,
         learner_id,
         f"this script's seed is {now.seed}, and {earlier}, so the run takes a new order. Until "

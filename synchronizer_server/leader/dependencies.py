@@ -1,4 +1,4 @@
-"""The components that an engine is built from."""
+"""The resources that an engine is built from, and its clock."""
 
 import asyncio
 import random
@@ -10,22 +10,17 @@ from typing import Final, NamedTuple
 from decoupled_diloco.codecs import MAX_PARTS
 from decoupled_diloco.layout import Layout
 from decoupled_diloco.rpc.channel import ChannelOpener, open_channel
-from decoupled_diloco.rpc.claims import Claim
 from decoupled_diloco.security.credentials import PLAINTEXT, Security
 from decoupled_diloco.settings import RunSettings
-from decoupled_diloco.telemetry.journal import Journal, Observer
-from synchronizer_server.core.synchronizer import SynchronizerCore
-from synchronizer_server.fragments.commits import Committer
+from decoupled_diloco.telemetry.journal import Observer
 from synchronizer_server.leader.first_layout import RoomCheck
 from synchronizer_server.leader.snapshot_uploads import SnapshotUploads
 from synchronizer_server.membership.base import Membership
-from synchronizer_server.replication.replicas import Replicas
 from synchronizer_server.rpc.refusals import Refusals
 from synchronizer_server.runner import Runner
 from synchronizer_server.shards.group import Shards
-from synchronizer_server.stats.run_warnings import RunWarnings
 from synchronizer_server.store.disk import DiskStore
-from synchronizer_server.tape.recording import TapeOptions, TapeSession
+from synchronizer_server.tape.recording import TapeOptions
 
 _TICK_S: Final = 0.25
 _LONGEST_GAP_S: Final = 2 * _TICK_S
@@ -85,7 +80,7 @@ class AwakeClock:
         return tick.paused_s + max(loop_time - tick.loop_time - _LONGEST_GAP_S, 0.0)
 
 
-@dataclass(kw_only=True)
+@dataclass(kw_only=True, eq=False)
 class Resources:
     """The external resources of a synchronizer. Scripted fleets supply their own.
 
@@ -145,40 +140,3 @@ class Resources:
     opener: ChannelOpener = open_channel
     rng: random.Random = field(default_factory=random.SystemRandom)
     collect_garbage: Callable[[], object] = lambda: None
-
-
-@dataclass(kw_only=True)
-class Dependencies(Resources):
-    """A synchronizer's resources, together with the components of one term.
-
-    Attributes:
-        clock: skips the pauses of this process.
-        committer: persists and publishes.
-        max_staged_bytes: bound on all pushes in flight.
-        max_peer_bytes: bound on one learner's pushes in flight, and on the updates being sent to
-            it.
-        claim: this process's leadership claim for the term.
-        replicas: the standbys and the commit barrier; None without peers.
-        tape: records the tape (the event log for replay); None if recording is off.
-    """
-
-    settings: RunSettings
-    core: SynchronizerCore
-    clock: AwakeClock
-    committer: Committer
-    journal: Journal
-    max_staged_bytes: int
-    max_peer_bytes: int
-    claim: Claim
-    replicas: Replicas | None = None
-    tape: TapeSession | None = None
-    warnings: RunWarnings = field(init=False)
-
-    def __post_init__(self) -> None:
-        state = self.core.state
-        self.warnings = RunWarnings(self.journal, self.clock, lambda: state.committed)
-
-    @property
-    def addresses(self) -> tuple[str, ...]:
-        """The addresses of all synchronizers, this one first; empty without peers."""
-        return () if self.replicas is None else self.replicas.election.addresses

@@ -19,8 +19,8 @@ from decoupled_diloco.layout import Layout
 from decoupled_diloco.recipes import AUTO_RECIPE, FAST, is_muon_enough
 from decoupled_diloco.settings import RunSettings
 from synchronizer_server.capacity.flattening import FlatteningBudget, Hub
-from synchronizer_server.leader.dependencies import Dependencies
 from synchronizer_server.leader.fine_tuning import is_flattening_open, spares_flattening
+from synchronizer_server.leader.term import LeaderTerm
 from synchronizer_server.merge.flattening import may_skip_flattening
 
 logger = logging.getLogger(__name__)
@@ -37,8 +37,8 @@ class Flattening:
         count_samples: see `Meetings.count_samples`.
     """
 
-    def __init__(self, deps: Dependencies, count_samples: Callable[[], tuple[int, int]]) -> None:
-        self._deps = deps
+    def __init__(self, term: LeaderTerm, count_samples: Callable[[], tuple[int, int]]) -> None:
+        self._term = term
         self._count_samples = count_samples
         self._budget: FlatteningBudget | None = None
         self._problem = ""
@@ -54,15 +54,15 @@ class Flattening:
         With very many matrices this takes seconds, during which the lease must be renewed.
         """
         if may_skip_flattening(settings):
-            shards = self._deps.shards
+            shards = self._term.shards
             self._budget = FlatteningBudget(layout, settings, len(shards) if shards else 1)
 
     def skips(self, fragment: int, hub: Hub) -> bool:
         """Returns whether a round takes the plain step, and warns while rounds do."""
-        deps = self._deps
-        if not may_skip_flattening(deps.settings):
+        term = self._term
+        if not may_skip_flattening(term.settings):
             return False
-        if spares_flattening(deps.core.state):
+        if spares_flattening(term.state):
             return True
         budget = self._budget
         assert budget is not None, "it was estimated when the layout became known"
@@ -73,18 +73,18 @@ class Flattening:
                 logger.info("Muon flattens the steps, so only --recipe fast would flatten rounds")
             return True
         if lack:
-            other = FAST if deps.settings.recipe == AUTO_RECIPE else AUTO_RECIPE
+            other = FAST if term.settings.recipe == AUTO_RECIPE else AUTO_RECIPE
             problem = f"when the run began, {lack}. Resuming with --recipe {other} decides anew"
         else:
             problem = budget.find_obstacle(hub)
         if problem != self._problem:
             self._problem = problem
-            deps.warnings.set(Reason.FLATTENING_SKIPPED, "hub", problem and _PLAIN_STEPS + problem)
+            term.warnings.set(Reason.FLATTENING_SKIPPED, "hub", problem and _PLAIN_STEPS + problem)
         return bool(problem) or (lack is None and budget.is_long(fragment, hub))
 
     def _decide(self, budget: FlatteningBudget, hub: Hub) -> str | None:
         """Returns what has ruled out flattening, if anything; None before the decision."""
-        state = self._deps.core.state
+        state = self._term.state
         scope = f"{state.settings.run_id} {state.settings.recipe}"
         decided_for, lack = state.extensions.flattening
         steps_so_far = state.committed * state.settings.sync_interval / state.num_fragments
@@ -107,12 +107,12 @@ class Flattening:
         return lack
 
     def _suits_muon(self, num_steps: float) -> bool:
-        run = self._deps.settings
+        run = self._term.settings
         return is_flattening_open(run) and is_muon_enough(run.num_learners, num_steps)
 
     def _estimate_length(self) -> float:
         """Returns the inner steps of the whole run, per planned learner; infinite if unknown."""
-        state = self._deps.core.state
+        state = self._term.state
         run = state.settings
         if run.total_global_steps:
             done = state.committed

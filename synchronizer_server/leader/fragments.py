@@ -4,9 +4,10 @@
 
 import asyncio
 from abc import ABC, abstractmethod
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Coroutine, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Sequence
 
 from decoupled_diloco.layout import Layout
+from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1.shard_pb2 import AddRange, PrepareRange
 from decoupled_diloco.v1.types_pb2 import Encoding
@@ -23,28 +24,24 @@ from synchronizer_server.runner import completed
 from synchronizer_server.store.base import RunDescription
 from synchronizer_server.store.cut import Cut
 
-Handle = Callable[[ev.Event], object]
-"""Feeds an event to the core."""
-
-Spawn = Callable[[Coroutine[object, object, object]], asyncio.Task[object]]
-"""Starts a task that ends with the term."""
-
 
 class Fragments(ABC):
     """Holds the ranges of the fragments for one term: `LocalFragments` or `ShardedFragments`.
 
     A push is staged, and then goes through `add`, `store_seed` or `forget`. Its round goes through
-    `merge`, gets its record from the `Committer`, and is published after `commit`. The
+    `merge`, gets its record from `RoundWork.persist`, and is published after `commit`. The
     defaults suit ranges in the leader's own process, which are never out of reach.
 
     Attributes:
         must_step_down: set when a standby should lead, because the fragments are out of reach.
         num_sums_lost: rounds whose pushes had to be collected again.
+        seed: the initial weights of each fragment that has arrived, until all are published.
     """
 
     def __init__(self) -> None:
         self.must_step_down = asyncio.Event()
         self.num_sums_lost = 0
+        self.seed: dict[int, FragmentState] = {}
 
     @property
     def addresses(self) -> Sequence[str]:

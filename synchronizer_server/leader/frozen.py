@@ -1,7 +1,8 @@
-"""Compares a joining learner's fingerprints and frozen weights with those of the run."""
+"""Compares a joining learner's fingerprints, script and frozen weights with those of the run."""
 
 from collections import defaultdict
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Any, Final
 
 from decoupled_diloco.errors import DilocoError, Reason
@@ -19,11 +20,14 @@ from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core.events import PushKey
 from synchronizer_server.core.roster import Roster
 from synchronizer_server.core.rounds import Round
+from synchronizer_server.core.state import CoreState
 from synchronizer_server.store.base import RunDescription
 
 _MAX_DIGESTS: Final = 4096
 """This many digests fit into a message together with the longest list of tensors."""
 
+_MAX_SCRIPTS: Final = 64
+_MAX_CHARACTERS: Final = 16
 _MAX_NAMES: Final = 1024
 _DETECTED: Final = {
     DETECTED_TOKENIZER: "its tokenizer's vocabulary",
@@ -87,6 +91,26 @@ class Fingerprints:
         """Records an admitted learner's fingerprints, where the run has none of that name yet."""
         if len(self._values) < _MAX_NAMES:
             self._values = stated_by(request) | self._values
+
+
+def record_script(state: CoreState, script: str) -> bool:
+    """Notes a joining script's digest. Returns whether only other scripts have trained the run.
+
+    Every record names the global step at which each script first joined. A script has taken part
+    once a later round is committed. Until then, the learner refuses to end without a step of its
+    own, so that a changed script cannot deliver another's model.
+
+    The result is False for the shipped trainer, whose settings the run stores, and for a run whose
+    rounds were all committed before it knew any script.
+    """
+    if not script or state.settings.trainer_json:
+        return False
+    script = script[:_MAX_CHARACTERS]
+    joined_at = dict(state.extensions.scripts)
+    trained = {name for name, step in joined_at.items() if step < state.committed}
+    joined_at.setdefault(script, state.committed)
+    state.extensions = replace(state.extensions, scripts=tuple(joined_at.items())[-_MAX_SCRIPTS:])
+    return bool(trained) and script not in trained
 
 
 class FrozenPieces:

@@ -18,11 +18,11 @@ async def run_heartbeats(engine: Engine, membership: Membership) -> None:
 
     A membership failure is logged once, and so is the recovery.
     """
-    settings = engine.deps.settings
+    settings = engine.settings
     changes = ChangeLogger(logger)
     while True:
         await asyncio.sleep(settings.heartbeat_interval_s)
-        warn_of_standbys(engine.deps)
+        warn_of_standbys(engine)
         try:
             await beat(engine, membership)
         except DilocoError as error:
@@ -40,18 +40,18 @@ async def beat(engine: Engine, membership: Membership) -> None:
     Raises:
         DilocoError: as ``Membership``.
     """
-    state = engine.core.state
+    state = engine.state
     live = {x.learner_id: x.incarnation for x in state.roster.live()}
     await membership.heartbeat(live, state.term)
     if state.seeded:
         await membership.mark_seeded(state.term)
     quorum = state.quorum
-    if quorum != engine.deps.settings.quorum or engine.quorum_owed:
+    if quorum != engine.settings.quorum or engine.quorum_owed:
         await membership.set_quorum(quorum, state.term)
         engine.quorum_owed = engine.quorum_owed and quorum != state.quorum
     if not state.roster.live():
         return  # This leader may be cut off, and its successor must know whom to expect.
-    limit_s = engine.deps.settings.heartbeat_timeout_s
+    limit_s = engine.settings.heartbeat_timeout_s
     for member in await membership.expire(limit_s, state.term):
         logger.info(
             "%s (%s) was removed from the membership: no heartbeat for %.1f s",
@@ -66,8 +66,8 @@ async def record_departure(engine: Engine, learner: Learner) -> None:
 
     The next round records a drain too, but a fleet that lacks learners may commit none.
     """
-    membership = engine.deps.membership
-    name, incarnation, term = learner.learner_id, learner.incarnation, engine.core.state.term
+    membership = engine.membership
+    name, incarnation, term = learner.learner_id, learner.incarnation, engine.state.term
     try:
         await membership.remove(name, incarnation, term)
         if learner.state is LearnerState.DRAINED:

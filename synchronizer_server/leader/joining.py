@@ -33,7 +33,6 @@ from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage.run_identity import UID_KEY, Parent, new_uid
 from decoupled_diloco.storage.store_format import EXPORT_NAMES_KEY
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
-from decoupled_diloco.v1.types_pb2 import RunOrigin
 from decoupled_diloco.values.endings import SCRIPT_ENDED
 from decoupled_diloco.values.fingerprints import check_fingerprints
 from decoupled_diloco.values.nodes import describe_shrinkage
@@ -42,8 +41,6 @@ from synchronizer_server.core import events as ev
 from synchronizer_server.core.data.records import SourceClaims
 from synchronizer_server.core.length import RunLength
 from synchronizer_server.core.roster import LearnerState
-from synchronizer_server.fragments.commits import layout_description
-from synchronizer_server.fragments.merger import Merger
 from synchronizer_server.leader.data_leases import (
     check_sources,
     settings_for_learners,
@@ -57,13 +54,12 @@ from synchronizer_server.leader.frozen import (
     FrozenWeights,
     describe_fingerprints,
     describe_frozen,
+    record_script,
     shared_specs,
     stated_by,
 )
 from synchronizer_server.leader.health.monitor import HealthMonitor
 from synchronizer_server.leader.heartbeats import record_departure
-from synchronizer_server.leader.incarnations import require_current, require_run
-from synchronizer_server.leader.scripts import record_script
 from synchronizer_server.rpc.convert import (
     check_id,
     check_tensors,
@@ -73,7 +69,11 @@ from synchronizer_server.rpc.convert import (
     source_claims_from,
 )
 from synchronizer_server.store.base import RunDescription
-from synchronizer_server.store.run_layout import DATA_MODE_KEY, describe_recipe_values
+from synchronizer_server.store.run_layout import (
+    DATA_MODE_KEY,
+    describe_recipe_values,
+    layout_description,
+)
 
 logger = logging.getLogger(__name__)
 
@@ -89,23 +89,19 @@ class JoinHandler:
     """Handles Join and Leave.
 
     Args:
-        origin: identity and history of the run. The first join of a new run adds the uid.
         parent: the parent run, in a branch. Data shards resume at the parent's positions, and keep
             their learner ids if possible.
     """
 
-    def __init__(self, engine: Engine, origin: RunOrigin, parent: Parent | None) -> None:
+    def __init__(self, engine: Engine, parent: Parent | None) -> None:
         self._inherited_shards = parent.shards if parent else {}
         self._inherited_steps = parent.local_steps if parent else {}
-        self.origin = origin
         self._engine = engine
         self._lock = asyncio.Lock()
         self._frozen: FrozenWeights | None = None
         self._fingerprints = Fingerprints(None)
         self._granted: OrderedDict[tuple[str, str], Incarnation] = OrderedDict()
         self._ended: dict[str, Incarnation] = {}
-        self.labels: dict[str, dict[str, str]] = {}
-        self.releases: dict[str, str] = {}
 
     async def join(self, request: pb.JoinRequest) -> pb.JoinResponse:
         """Admits a learner. A repeated request gets the same incarnation again.
@@ -127,12 +123,12 @@ class JoinHandler:
         if request.site:
             check_site(request.site)
         protocol = negotiate(request, us="the synchronizer", them="the learner")
-        require_run(self._engine, request.run_id)
-        if self._engine.core.state.draining:
+        self._engine.require_run(request.run_id)
+        if self._engine.state.draining:
             raise DilocoError(Reason.DRAINING, "the synchronizer is stopping; try again later")
         if request.relays_claim:
             # The learner only relays a claim. A new incarnation would fence the one it uses.
-            return pb.JoinResponse(claim=self._engine.claim())
+            return pb.JoinResponse(claim=self._engine.claim.to_proto())
         is_packed = bool(request.packed)
         async with self._lock:
             self._check_not_lost(request)
@@ -143,16 +139,20 @@ class JoinHandler:
                 known = await self._grant(learner_id, request, protocol)
                 self._remember((learner_id, request.request_id), known)
                 self._engine.curves.chronicler.on_join(request.held)
-                self.labels[learner_id] = {k[:64]: v[:256] for k, v in request.labels.items()}
-                self.releases[learner_id] = one_line(request.release)[:_MAX_RELEASE_CHARACTERS]
+                self._engine.labels[learner_id] = {
+                    k[:64]: v[:256] for k, v in request.labels.items()
+                }
+                self._engine.releases[learner_id] = one_line(request.release)[
+                    :_MAX_RELEASE_CHARACTERS
+                ]
                 warning = self._fingerprints.warning(request)
-                self._engine.deps.warnings.set(Reason.DATA_MISMATCH, learner_id, warning)
+                self._engine.warnings.set(Reason.DATA_MISMATCH, learner_id, warning)
                 self._fingerprints.add(request)
                 shrinkage = describe_shrinkage(request.labels)
-                self._engine.deps.warnings.set(Reason.ISLAND_SHRUNK, learner_id, shrinkage)
+                self._engine.warnings.set(Reason.ISLAND_SHRUNK, learner_id, shrinkage)
                 self._check_division()
             response = self._response(learner_id, known, protocol)
-            response.is_new_script = record_script(self._engine.core.state, request.script)
+            response.is_new_script = record_script(self._engine.state, request.script)
             response.shared_frozen.extend(spec.name for spec in shared)
             return packed(response) if is_packed else response
 
@@ -160,10 +160,10 @@ class JoinHandler:
         """Removes a learner that leaves the run, or takes its launcher's notice of a failure."""
         if not request.HasField("incarnation") and request.warnings:
             name = check_id(request.learner_id, "learner_id")
-            self._engine.deps.warnings.warn_of_failure(name, request.warnings[0].message)
+            self._engine.warnings.warn_of_failure(name, request.warnings[0].message)
             return pb.LeaveResponse()
         incarnation = incarnation_from(request.incarnation)
-        learner = require_current(self._engine, request.learner_id, incarnation)
+        learner = self._engine.require_current(request.learner_id, incarnation)
         for warning in request.warnings:
             reason = reason_of(warning.reason)
             self._engine.health.on_warning(request.learner_id, reason, warning.message)
@@ -194,7 +194,7 @@ class JoinHandler:
 
     def _count_unfinished(self) -> int:
         """Counts the learners that may still train, including killed ones that may restart."""
-        state = self._engine.core.state
+        state = self._engine.state
         num_finished = sum(
             x.state is LearnerState.DRAINED or self._ended.get(x.learner_id) == x.incarnation
             for x in state.roster
@@ -207,11 +207,11 @@ class JoinHandler:
         Raises:
             DilocoError: FENCED if another process has taken the id.
         """
-        state = self._engine.core.state
+        state = self._engine.state
         known = state.roster.current(learner_id, incarnation)
         if known is not None and known.lease_lost:
             return True
-        learner = require_current(self._engine, learner_id, incarnation)
+        learner = self._engine.require_current(learner_id, incarnation)
         needs_seeder = not state.seeded and not state.seed_persisting and state.seeder is None
         return needs_seeder or learner.state.has_left
 
@@ -226,7 +226,7 @@ class JoinHandler:
         A learner without any may join, because the uid can change if the run is seeded again.
         """
         has_merged = any(x.version.global_step for x in request.held)
-        if has_merged and request.run_uid not in ("", self.origin.run_uid):
+        if has_merged and request.run_uid not in ("", self._engine.origin.run_uid):
             raise DilocoError(
                 Reason.RUN_MISMATCH,
                 f"{request.learner_id} has trained in another run with the same run_id; check the "
@@ -236,17 +236,17 @@ class JoinHandler:
 
     def _check_claim(self, claim: Claim) -> None:
         """Obeys a higher claim that a learner relays, if a synchronizer of this run signed it."""
-        deps = self._engine.deps
-        if deps.replicas is None or claim.term <= deps.claim.term:
+        term = self._engine
+        if term.replicas is None or claim.term <= term.claim.term:
             return
-        if deps.replicas.leadership.on_claim(claim):
+        if term.replicas.leadership.on_claim(claim):
             raise DilocoError(
                 Reason.NOT_LEADING,
                 f"{claim.text}; ask the other addresses",
                 run_id=claim.run_id,
                 term=claim.term,
                 leader_id=claim.leader_id,
-                addresses=",".join(deps.addresses[1:]),
+                addresses=",".join(term.addresses[1:]),
             )
 
     def _check_not_lost(self, request: pb.JoinRequest) -> None:
@@ -255,7 +255,7 @@ class JoinHandler:
         All later joins are refused too, or the run would restart without the learners that hold its
         progress. Those learners keep training.
         """
-        state = self._engine.core.state
+        state = self._engine.state
         if state.seeded or state.seed_persisting:
             return
         merged = max((x.version.global_step for x in request.held), default=0)
@@ -268,7 +268,7 @@ class JoinHandler:
                 merged,
                 request.run_id,
             )
-            self._engine.deps.journal.write("store_lost", learner_id=request.learner_id)
+            self._engine.journal.write("store_lost", learner_id=request.learner_id)
             self._engine.store_lost.set()
         if state.seed_forbidden:
             raise DilocoError(
@@ -286,13 +286,13 @@ class JoinHandler:
         shared = shared_specs(frozen, engine.layout)
         tensors = trainable + shared
         if engine.layout is None:
-            settings = engine.deps.settings
+            settings = engine.settings
             first = await asyncio.to_thread(
                 first_layout,
                 settings,
                 tensors,
                 request.layout_fingerprint,
-                engine.deps.has_room,
+                engine.has_room,
                 request.tokens_per_step,
             )
             self._check_fingerprint(request, first.layout)
@@ -300,7 +300,7 @@ class JoinHandler:
             first.log()
             return shared
         if self._frozen is None:
-            description = await engine.deps.store_runner.submit(engine.deps.store.read_run)
+            description = await engine.store_runner.submit(engine.store.read_run)
             self._frozen = FrozenWeights(description)
             self._fingerprints = Fingerprints(description)
         self._fingerprints.check(request)
@@ -336,11 +336,11 @@ class JoinHandler:
     ) -> None:
         engine = self._engine
         names = request.export_names_json
-        if engine.deps.check_snapshots is not None:
-            await engine.deps.check_snapshots()
-        self.origin.run_uid = self.origin.run_uid or new_uid()
+        if engine.check_snapshots is not None:
+            await engine.check_snapshots()
+        self._engine.origin.run_uid = self._engine.origin.run_uid or new_uid()
         description: RunDescription = {
-            UID_KEY: self.origin.run_uid,
+            UID_KEY: self._engine.origin.run_uid,
             DATA_MODE_KEY: settings.data_mode,
             **describe_frozen(frozen),
             **describe_fingerprints(request),
@@ -350,21 +350,19 @@ class JoinHandler:
 
         def prepare() -> None:
             """Does the work that grows with the number of tensors."""
-            engine.deps.check_capacity(layout, settings)
+            engine.check_capacity(layout, settings)
             engine.rounds.flattening.estimate(layout, settings)
             description["layout"] = layout_description(layout)
 
         engine.fragments.check_serving()  # or no learner could upload the initial weights
-        await engine.deps.store_runner.submit(prepare)
-        await engine.deps.store_runner.submit(lambda: self._open_run(description))
-        if engine.deps.replicas is not None:
-            engine.deps.replicas.leader.describe(description)
+        await engine.store_runner.submit(prepare)
+        await engine.store_runner.submit(lambda: self._open_run(description))
+        if engine.replicas is not None:
+            engine.replicas.leader.describe(description)
         engine.layout = layout
-        if settings.sync_interval != engine.deps.settings.sync_interval:
+        if settings.sync_interval != engine.settings.sync_interval:
             self._change_interval(settings)
         engine.handle(ev.LayoutFixed(num_fragments=layout.num_fragments, strategy=layout.strategy))
-        settings = engine.deps.settings = engine.core.state.settings
-        engine.deps.committer.begin(Merger(layout, settings, engine.core.state.term))
         engine.fragments.begin(description, layout)
         logger.info(
             "layout: %d parameters in %d fragments, strategy %s",
@@ -376,7 +374,7 @@ class JoinHandler:
     def _open_run(self, description: RunDescription) -> None:
         """Stores the description. While the disk fails, the learner retries instead of exiting."""
         try:
-            self._engine.deps.store.open_run(description)
+            self._engine.store.open_run(description)
         except DilocoError as error:
             if error.reason not in {Reason.DISK_FULL, Reason.STORAGE_FAILED}:
                 raise
@@ -390,10 +388,10 @@ class JoinHandler:
         header is written later and already holds the new values.
         """
         engine = self._engine
-        state = self._engine.core.state
-        engine.deps.settings = state.settings = state.pace.settings = settings
+        state = self._engine.state
+        state.settings = state.pace.settings = settings
         state.length = RunLength(settings)
-        engine.health = HealthMonitor(engine.deps, engine.handle)
+        engine.health = HealthMonitor(engine)
 
     async def _grant(self, learner_id: str, request: pb.JoinRequest, protocol: int) -> Incarnation:
         engine = self._engine
@@ -430,9 +428,9 @@ class JoinHandler:
     ) -> None:
         engine = self._engine
         learner_id = request.learner_id
-        check_sources(engine.core.state, (x.source for x in sources))
+        check_sources(engine.state, (x.source for x in sources))
         why = engine.core.lease_refusal(
-            learner_id, previous, sources, engine.deps.clock(), snapshot=snapshot_from(request)
+            learner_id, previous, sources, engine.clock(), snapshot=snapshot_from(request)
         )
         if why is not None:
             raise DilocoError(
@@ -445,20 +443,20 @@ class JoinHandler:
         """In a branch, returns the id's shard in the parent, or else a shard that is unused."""
         if not self._inherited_shards or learner_id in self._inherited_shards:
             return self._inherited_shards.get(learner_id)
-        state = self._engine.core.state
+        state = self._engine.state
         used = {*self._inherited_shards.values(), *(x.shard for x in state.roster)}
         return next((x for x in range(state.settings.num_learners) if x not in used), None)
 
     def _inherited_step(self, learner_id: str, shard: int) -> int:
         """Returns the parent's local step for this data shard, or with leases for this id."""
         owners = []
-        if not self._engine.core.state.has_leased:
+        if not self._engine.state.has_leased:
             owners = [name for name, number in self._inherited_shards.items() if number == shard]
         return max(self._inherited_steps.get(name, 0) for name in owners or [learner_id])
 
     def _check_division(self) -> None:
         """Warns at the first join if a branch and its parent differ in their data shards."""
-        state = self._engine.core.state
+        state = self._engine.state
         before = 1 + max(self._inherited_shards.values(), default=-1)
         now = state.settings.num_learners
         is_first = len(state.roster) == 1 and not any(x.local_step for x in state.roster)
@@ -468,7 +466,7 @@ class JoinHandler:
             and not state.has_leased
             and before not in (0, now)
         ):
-            self._engine.deps.warnings.warn(
+            self._engine.warnings.warn(
                 Reason.DATA_REPLAYED,
                 "fleet",
                 f"the number of data shards was {before} in the parent, and is {now} in this "
@@ -477,7 +475,7 @@ class JoinHandler:
             )
 
     def _shard(self, learner_id: str, claimed: int | None) -> int:
-        state = self._engine.core.state
+        state = self._engine.state
         shard = assign_shard(self._engine.core, learner_id, claimed)
         if state.roster.find(learner_id) is None and len(state.roster) >= MAX_LEARNERS:
             raise DilocoError(
@@ -491,7 +489,7 @@ class JoinHandler:
         self, learner_id: str, incarnation: Incarnation, protocol: int
     ) -> pb.JoinResponse:
         engine = self._engine
-        state = engine.core.state
+        state = engine.state
         learner = state.roster.current(learner_id, incarnation)
         assert learner is not None, "joined"
         assert engine.layout is not None, "checked"
@@ -502,20 +500,20 @@ class JoinHandler:
             local_step = max(local_step, record.local_step)  # Steps after the last round count.
         is_seeder = state.seeder == (learner_id, incarnation)
         response = pb.JoinResponse(
-            claim=engine.claim(),
+            claim=engine.claim.to_proto(),
             incarnation=incarnation_to(incarnation),
             settings=settings_to_proto(engine.fine_tuning.settle(settings_for_learners(state))),
             layout_fingerprint=engine.layout.fingerprint,
             seed=is_seeder,
             shard=learner.shard,
             local_step=local_step,
-            addresses=engine.deps.addresses,
+            addresses=engine.addresses,
             clock=engine.clock_message(),
             protocol_version=protocol,
-            origin=self.origin,
+            origin=self._engine.origin,
             sources=sources_for_learners(state),
             loaders=record or engine.positions.record_of_peer(),
-            wants_trace=engine.deps.tape is not None,
+            wants_trace=engine.tape is not None,
             shard_addresses=engine.fragments.addresses,
             max_parts=engine.fragments.max_parts,
             num_rounds_of_term=state.committed + 1 - state.first_step,
@@ -530,11 +528,11 @@ class JoinHandler:
         therefore cannot record an unused incarnation, by which the next leader would fence a
         healthy learner.
         """
-        state = self._engine.core.state
+        state = self._engine.state
         while True:
             proposed = state.roster.next_incarnation(learner_id, state.term)
             try:
-                known = await self._engine.deps.membership.grant_incarnation(learner_id, proposed)
+                known = await self._engine.membership.grant_incarnation(learner_id, proposed)
             except DilocoError as error:
                 if error.reason not in {Reason.MEMBERSHIP_UNAVAILABLE, Reason.MALFORMED}:
                     raise

@@ -6,26 +6,26 @@ from decoupled_diloco.errors import Reason, reason_of
 from synchronizer_server.core.health.verdict import describe_store_failure
 from synchronizer_server.core.replication import ReplicationCore
 from synchronizer_server.core.waits import Waiting
-from synchronizer_server.leader.dependencies import Dependencies
+from synchronizer_server.leader.term import LeaderTerm
 from synchronizer_server.replication.messages import own_node
 from synchronizer_server.shards.lateness import shard_warnings
 
 
-def warn_of_laggards(deps: Dependencies) -> None:
+def warn_of_laggards(term: LeaderTerm) -> None:
     """Raises a warning for each process that has become slow or stalled, and resolves the rest."""
-    found = shard_warnings(deps.shards.views, deps.shards.lateness) if deps.shards else {}
-    if deps.replicas is not None:
-        found |= _standby_warnings(deps.replicas.core)
+    found = shard_warnings(term.shards.views, term.shards.lateness) if term.shards else {}
+    if term.replicas is not None:
+        found |= _standby_warnings(term.replicas.core)
     reasons = Reason.SHARD_STALLED, Reason.SHARD_SLOW, Reason.STANDBY_SLOW, Reason.STANDBY_DROPPED
-    deps.warnings.keep_open(reasons, found)
+    term.warnings.keep_open(reasons, found)
 
 
-def warn_of_standbys(deps: Dependencies) -> None:
+def warn_of_standbys(term: LeaderTerm) -> None:
     """Warns of standbys that cannot write, and of a node whose loss would take them all."""
-    if deps.replicas is None:
+    if term.replicas is None:
         return
-    hellos = deps.replicas.leader.hellos.values()
-    members = deps.replicas.core.members
+    hellos = term.replicas.leader.hellos.values()
+    members = term.replicas.core.members
     found = {}
     for hello in hellos:
         if hello.store_failure and hello.standby_id not in members:
@@ -36,12 +36,12 @@ def warn_of_standbys(deps: Dependencies) -> None:
             f"the leader and its standby both run on node {node}, whose loss would stop the "
             "merging. Delete the standby's pod once another node is free"
         )
-    deps.warnings.keep_open((Reason.DISK_FULL, Reason.STORAGE_FAILED, Reason.SHARED_NODE), found)
+    term.warnings.keep_open((Reason.DISK_FULL, Reason.STORAGE_FAILED, Reason.SHARED_NODE), found)
 
 
-def name_shards(deps: Dependencies, wait: Waiting) -> Waiting:
+def name_shards(term: LeaderTerm, wait: Waiting) -> Waiting:
     """Adds the shards that owe a result to the wait of a round that is merging or committing."""
-    lateness = deps.shards.lateness if deps.shards else None
+    lateness = term.shards.lateness if term.shards else None
     if lateness is None or wait.reason not in {"merging", "persist"}:
         return wait
     names = lateness.describe_awaited()

@@ -22,13 +22,12 @@ from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.fragments import fetches
 from synchronizer_server.fragments.arrivals import Arrival, Arrivals
 from synchronizer_server.fragments.kept import FragmentVersion, KeptCopies
-from synchronizer_server.fragments.merger import SMALL_ELEMENTS, Merged
+from synchronizer_server.fragments.merger import SMALL_ELEMENTS, Merged, shift_to
 from synchronizer_server.fragments.pending_pushes import PendingPush
-from synchronizer_server.fragments.rebasing import shift_to
 from synchronizer_server.fragments.updates import Update
-from synchronizer_server.leader.dependencies import Dependencies
-from synchronizer_server.leader.fragments import Fragments, Spawn
-from synchronizer_server.rpc.stripes import StripedPushes, WatchStripes
+from synchronizer_server.leader.fragments import Fragments
+from synchronizer_server.leader.term import LeaderTerm
+from synchronizer_server.rpc.stripes import WatchStripes
 from synchronizer_server.store.cut import Cut
 
 logger = logging.getLogger(__name__)
@@ -43,17 +42,15 @@ _MIN_AHEAD_BYTES: Final = 1 << 20
 class LocalFragments(Fragments):
     """The `Fragments` of a synchronizer without shards, which holds each as its one range."""
 
-    def __init__(self, deps: Dependencies, spawn: Spawn, stripes: StripedPushes) -> None:
+    def __init__(self, term: LeaderTerm) -> None:
         super().__init__()
-        self._deps = deps
-        self._spawn = spawn
-        self._committer = deps.committer
-        self._updates = deps.committer.updates
-        self._arrivals = Arrivals(stripes)
+        self._term = term
+        self._updates = term.updates
+        self._arrivals = Arrivals(term.striped_pushes)
         self._expected: dict[PendingPush, Arrival] = {}
         self._seeds: dict[PendingPush, Floats] = {}
         self._targets: dict[int, dict[Version, Floats]] = {}
-        self.kept = KeptCopies(self._updates, deps.scratch, deps.committer.snapshot_runner)
+        self.kept = KeptCopies(self._updates, term.scratch, term.snapshot_runner)
 
     @cached_property
     def hub(self) -> Hub:
@@ -63,7 +60,7 @@ class LocalFragments(Fragments):
     @property
     def max_parts(self) -> int:
         """See `Fragments`."""
-        return self._deps.max_parts
+        return self._term.max_parts
 
     def close(self) -> None:
         """Frees the versions that were read for rollbacks or kept for readers."""
@@ -78,7 +75,7 @@ class LocalFragments(Fragments):
         """See `Fragments`."""
         if header.shard:
             raise malformed(_NO_SHARDS)
-        return await self._arrivals.push(key, header, requests, self._deps.settings.push_timeout_s)
+        return await self._arrivals.push(key, header, requests, self._term.settings.push_timeout_s)
 
     async def stage(
         self,
@@ -90,16 +87,16 @@ class LocalFragments(Fragments):
         arrival = self._arrivals.expect(transfer.key, encodings[0], on_progress)
         self._expected[transfer] = arrival
         transfer.answer.add_done_callback(lambda _: self.forget(transfer))
-        payload = await arrival.take(self._deps.tensors_runner)
+        payload = await arrival.take(self._term.tensors_runner)
         await self.stage_whole(transfer, memoryview(payload))
 
     async def stage_whole(self, transfer: PendingPush, payload: memoryview) -> None:
         """See `Fragments`."""
-        merger = self._committer.merger
+        merger = self._term.merger
         _, _, global_step, fragment = transfer.key
         if not global_step:
             decode_seed = partial(merger.decode_seed, payload, fragment)
-            self._seeds[transfer] = await self._deps.tensors_runner.submit(decode_seed)
+            self._seeds[transfer] = await self._term.tensors_runner.submit(decode_seed)
             return
         decode = partial(merger.decode, transfer.encoding.codec, payload, fragment)
         vector, transfer.norm = await self._work_on(transfer, decode)
@@ -110,13 +107,12 @@ class LocalFragments(Fragments):
 
     async def store_seed(self, transfer: PendingPush) -> None:
         """See `Fragments`. The store gets all fragments together, with the first record."""
-        state = FragmentState.seeded(self._seeds[transfer])
-        self._committer.stage_seed(transfer.key.fragment, state)
+        self.seed[transfer.key.fragment] = FragmentState.seeded(self._seeds[transfer])
 
     def _work_on[T](self, transfer: PendingPush, job: Callable[[], T]) -> asyncio.Future[T]:
         """Submits a job that only computes on one push."""
-        runner = self._deps.tensors_runner
-        is_brief = self._committer.num_elements(transfer.key.fragment) <= SMALL_ELEMENTS
+        runner = self._term.tensors_runner
+        is_brief = self._term.merger.num_elements(transfer.key.fragment) <= SMALL_ELEMENTS
         return runner.submit_brief(job) if is_brief else runner.submit(job)
 
     def forget(self, transfer: PendingPush) -> None:
@@ -138,13 +134,13 @@ class LocalFragments(Fragments):
 
         def add() -> None:
             if (summands := transfer.summands) is not None:
-                self._committer.merger.add_site_sum(global_step, fragment, vector.vector, summands)
+                self._term.merger.add_site_sum(global_step, fragment, vector.vector, summands)
                 return
             shift = None
             if base is not None:
-                read_base = partial(self._committer.store.state_at, fragment, base)
+                read_base = partial(self._term.store.state_at, fragment, base)
                 shift = shift_to(state.published, read_base, update.vector if update else None)
-            self._committer.merger.add(
+            self._term.merger.add(
                 global_step, fragment, vector, weight, shift=shift, momentum=state.momentum, age=age
             )
 
@@ -153,12 +149,12 @@ class LocalFragments(Fragments):
             transfer.settle(answer)
 
         reads_store = base is not None and update is None
-        runner = self._deps.tensors_runner
+        runner = self._term.tensors_runner
         added = runner.submit(add) if reads_store else self._work_on(transfer, add)
         if added.done() and added.exception() is None:
             transfer.settle(answer)
         else:
-            self._spawn(settle(added))
+            self._term.spawn(settle(added))
 
     # -- rounds -----------------------------------------------------------------------------------
 
@@ -167,7 +163,7 @@ class LocalFragments(Fragments):
         fragment = order.fragment
         base = self._updates.version(fragment)
         state = self._updates.state(fragment)
-        merger = self._committer.merger
+        merger = self._term.merger
 
         def merge() -> Merged:
             gradient = merger.take_sum(
@@ -185,12 +181,12 @@ class LocalFragments(Fragments):
                 on_gradient=partial(self._write_ahead, fragment),
             )
 
-        return await self._deps.tensors_runner.submit(merge)
+        return await self._term.tensors_runner.submit(merge)
 
     def _write_ahead(self, fragment: int, entry: LogEntry) -> None:
         """Lets the store write a large gradient during the outer step. Runs in the tensor job."""
         if len(entry.step.gradient) >= _MIN_AHEAD_BYTES:
-            self._committer.store.write_ahead(fragment, entry)
+            self._term.store.write_ahead(fragment, entry)
 
     async def prepare_roll_back(self, fragment: int, target: Version) -> None:
         """Reads a retained version, so that `roll_back` does not depend on its files."""
@@ -205,18 +201,18 @@ class LocalFragments(Fragments):
         """See `Fragments`."""
         prepared = self._targets.pop(fragment, {}).get(target)
         copy = await self._older_copy(fragment, target) if prepared is None else prepared
-        roll_back = partial(self._committer.merger.roll_back, global_step, fragment, copy)
-        return await self._deps.tensors_runner.submit(roll_back)
+        roll_back = partial(self._term.merger.roll_back, global_step, fragment, copy)
+        return await self._term.tensors_runner.submit(roll_back)
 
     async def _older_copy(self, fragment: int, version: Version) -> Floats:
-        rebuild = partial(self._committer.store.state_at, fragment, version)
-        return (await self._deps.tensors_runner.submit(rebuild)).published
+        rebuild = partial(self._term.store.state_at, fragment, version)
+        return (await self._term.tensors_runner.submit(rebuild)).published
 
     async def commit(self, record: RoundRecord, *, lacks_standby: bool) -> None:
         """See `Fragments`. A failed sync is only logged: the record survives a process crash."""
         if lacks_standby:
             try:
-                await self._committer.store_runner.submit(self._committer.store.flush)
+                await self._term.store_runner.submit(self._term.store.flush)
             except DilocoError as error:
                 logger.warning("the newest rounds would not survive a power cut: %s", error)
 
@@ -231,12 +227,12 @@ class LocalFragments(Fragments):
     ) -> AsyncGenerator[pb.WatchResponse]:
         """See `Fragments`."""
         wanted = fetch.range
-        runner = self._committer.digest_runner
+        runner = self._term.digest_runner
         if wanted.shard:
             raise malformed(_NO_SHARDS)
         if wanted.fragment >= self._updates.num_fragments:
             raise DilocoError(Reason.UNKNOWN_FRAGMENT, f"there is no fragment {wanted.fragment}")
-        whole = Range(0, 0, self._committer.merger.num_elements(wanted.fragment))
+        whole = Range(0, 0, self._term.merger.num_elements(wanted.fragment))
         for update in await fetches.updates_for(self._updates, wanted, whole, runner, self.kept):
             async for message in fetches.messages_of(update, fetch.max_chunk_bytes, stripes):
                 yield message
@@ -251,4 +247,4 @@ class LocalFragments(Fragments):
 
     def pin(self, cut: Cut, on_copied: Callable[[], None]) -> asyncio.Future[None]:
         """See `Fragments`."""
-        return self._committer.snapshot_runner.submit(partial(self._committer.store.pin, cut))
+        return self._term.snapshot_runner.submit(partial(self._term.store.pin, cut))

@@ -9,7 +9,6 @@ its meetings from 1 again, and does not wait at those that a peer has left behin
 """
 
 import itertools
-from collections.abc import Callable
 from typing import NamedTuple
 
 from decoupled_diloco.rpc.wire import incarnation_from, malformed
@@ -19,7 +18,7 @@ from decoupled_diloco.values.data_sources import MAX_SOURCES
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.roster import Learner, LearnerState
-from synchronizer_server.core.state import CoreState
+from synchronizer_server.leader.term import LeaderTerm
 
 
 class _Place(NamedTuple):
@@ -33,16 +32,11 @@ class _Place(NamedTuple):
 
 
 class Meetings:
-    """Answers the places that learners state with their requests for leases.
+    """Answers the places that learners state with their requests for leases."""
 
-    Args:
-        state: the core's state, which is only read.
-        handle: gives an event to the core.
-    """
-
-    def __init__(self, state: CoreState, handle: Callable[[ev.Event], object]) -> None:
-        self._state = state
-        self._handle = handle
+    def __init__(self, term: LeaderTerm) -> None:
+        self._term = term
+        self._state = term.state
         self._places: dict[str, _Place] = {}
         self._goals: dict[str, int] = {}
         self._trained: dict[str, int] = {}
@@ -63,7 +57,7 @@ class Meetings:
         is_resting = meeting or (stated.owed and not stated.meeting)  # The latter is being drained.
         if is_resting or learner.rest is not None:
             owed = tuple(stated.owed) if is_resting else None
-            self._handle(
+            self._term.handle(
                 ev.LearnerRested(
                     learner_id=learner.learner_id,
                     incarnation=incarnation,

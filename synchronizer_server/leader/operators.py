@@ -38,12 +38,12 @@ async def set_quorum(engine: Engine, request: pb.SetQuorumRequest) -> pb.SetQuor
             Reason.CONFIG_INVALID,
             f"quorum is {quorum}; give a value between 1 and {MAX_QUORUM}",
         )
-    settings = engine.deps.settings
+    settings = engine.settings
     if settings.data_mode == "shards" and quorum > settings.num_learners:
         # Each planned learner has a shard, and no other learner can join.
         raise quorum_above_learners(quorum, settings.num_learners)
     try:
-        await engine.deps.membership.set_quorum(quorum, engine.core.state.term)
+        await engine.membership.set_quorum(quorum, engine.state.term)
     except DilocoError as error:
         if error.reason not in {Reason.MEMBERSHIP_UNAVAILABLE, Reason.MALFORMED}:
             raise
@@ -51,11 +51,11 @@ async def set_quorum(engine: Engine, request: pb.SetQuorumRequest) -> pb.SetQuor
             "could not write the quorum to the membership, will retry: %s", error.message
         )
         engine.quorum_owed = True
-    before = engine.core.state.quorum
-    if engine.deps.tape is not None and quorum != before:
-        engine.deps.tape.note("quorum", "", quorum=quorum)
+    before = engine.state.quorum
+    if engine.tape is not None and quorum != before:
+        engine.tape.note("quorum", "", quorum=quorum)
     engine.handle(ev.QuorumSet(quorum=quorum))
-    num_live = len(engine.core.state.roster.taking_part())
+    num_live = len(engine.state.roster.taking_part())
     above = f"; only {num_live} learners are live: merging waits for more"
     logger.log(
         logging.WARNING if quorum > num_live else logging.INFO,
@@ -64,7 +64,7 @@ async def set_quorum(engine: Engine, request: pb.SetQuorumRequest) -> pb.SetQuor
         before,
         above if quorum > num_live else "",
     )
-    engine.deps.journal.write("quorum", quorum=quorum, before=before)
+    engine.journal.write("quorum", quorum=quorum, before=before)
     return pb.SetQuorumResponse(quorum=quorum)
 
 
@@ -75,10 +75,10 @@ async def drain_learner(engine: Engine, request: pb.DrainLearnerRequest) -> pb.D
         DilocoError: UNKNOWN_LEARNER for one that never joined.
     """
     learner_id = request.learner_id
-    learner = engine.core.state.roster.find(learner_id)
+    learner = engine.state.roster.find(learner_id)
     stream = engine.streams.get(learner_id)
     if learner is None:
-        known = sorted(x.learner_id for x in engine.core.state.roster)
+        known = sorted(x.learner_id for x in engine.state.roster)
         names = ", ".join(known[:20]) or "none yet"
         raise DilocoError(
             Reason.UNKNOWN_LEARNER, f"no learner {learner_id[:40]!r}; learners are {names}"
@@ -89,7 +89,7 @@ async def drain_learner(engine: Engine, request: pb.DrainLearnerRequest) -> pb.D
     reason = one_line(request.reason) or "an operator asked for it"
     engine.handle(ev.LearnerDrained(learner_id=learner_id, reason=reason))
     logger.info("%s is asked to leave: %s", learner_id, reason)
-    engine.deps.journal.write("drain", learner_id=learner_id, reason=reason)
+    engine.journal.write("drain", learner_id=learner_id, reason=reason)
     if is_absent:
         why = "retired in its absence"
         engine.handle(
@@ -116,7 +116,7 @@ async def roll_back(
         )
     if engine.core.roll_back_refusal(fragment) is None:
         # Damaged files must fail this request, and not the round that carries it out.
-        target = engine.core.state.lineage.before(fragment)
+        target = engine.state.lineage.before(fragment)
         assert target is not None, "there is something to roll back"
         await engine.fragments.prepare_roll_back(fragment, target)
     # Rounds went on while the files were read, so the answer may have changed.

@@ -13,8 +13,7 @@ from decoupled_diloco.errors import DilocoError
 from decoupled_diloco.protocol import MAX_LOADER_RECORD_BYTES
 from decoupled_diloco.telemetry.logs import ChangeLogger
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
-from synchronizer_server.leader.dependencies import Dependencies
-from synchronizer_server.leader.fragments import Spawn
+from synchronizer_server.leader.term import LeaderTerm
 from synchronizer_server.store.positions import Positions, ShardPosition
 
 logger = logging.getLogger(__name__)
@@ -23,9 +22,8 @@ logger = logging.getLogger(__name__)
 class DataPositions:
     """The newest position by data shard."""
 
-    def __init__(self, deps: Dependencies, spawn: Spawn) -> None:
-        self._deps = deps
-        self._spawn = spawn
+    def __init__(self, term: LeaderTerm) -> None:
+        self._term = term
         self._shards: dict[int, ShardPosition] = {}
         self._has_changed = False
         self._is_due = False
@@ -40,7 +38,7 @@ class DataPositions:
                 still holds those of the discarded rounds.
         """
         try:
-            stored = self._deps.store.read_positions()
+            stored = self._term.store.read_positions()
         except DilocoError as error:
             logger.error("%s; until then, data resumes from checkpoints or by count", error.message)
             return
@@ -50,7 +48,7 @@ class DataPositions:
 
     def keep(self, learner_id: str, record: pb.LoaderRecord) -> None:
         """Keeps the position in a report. If it omits ``starts``, the previous value stays."""
-        if (learner := self._deps.core.state.roster.find(learner_id)) is None:
+        if (learner := self._term.state.roster.find(learner_id)) is None:
             return
         before = self._shards.pop(learner.shard, None)
         starts = record.starts or (before.starts if before else b"")
@@ -71,13 +69,13 @@ class DataPositions:
 
     def current(self) -> Positions:
         """Returns a copy of all positions."""
-        return Positions(self._deps.core.state.term, dict(self._shards))
+        return Positions(self._term.state.term, dict(self._shards))
 
     def save_soon(self) -> None:
         """Stores and replicates the positions in the background, if they have changed."""
         self._is_due = self._has_changed
         if self._is_due and (self._saving is None or self._saving.done()):
-            self._saving = self._spawn(self._save())
+            self._saving = self._term.spawn(self._save())
 
     async def flush(self, timeout_s: float) -> None:
         """Like `save_soon`, but waits for the store."""
@@ -89,11 +87,11 @@ class DataPositions:
         while self._is_due:
             self._is_due = self._has_changed = False
             positions = self.current()
-            if self._deps.replicas is not None:
-                self._deps.replicas.leader.send_positions(positions)
-            write = partial(self._deps.store.keep_positions, positions)
+            if self._term.replicas is not None:
+                self._term.replicas.leader.send_positions(positions)
+            write = partial(self._term.store.keep_positions, positions)
             try:
-                await self._deps.store_runner.submit(write)
+                await self._term.store_runner.submit(write)
             except DilocoError as error:
                 self._has_changed = True
                 message = f"the data positions could not be stored yet: {error.message}"

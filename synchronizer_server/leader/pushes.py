@@ -61,9 +61,9 @@ async def _wait_for_reports(engine: Engine, key: PushKey, local_step: int) -> No
     would then clamp its counters, so the round would be damped too little and the steps that were
     cut off would count as discarded.
     """
-    until = engine.deps.clock() + _BACKLOG_S
-    while engine.deps.clock() < until:
-        learner = engine.core.state.roster.current(key.learner_id, key.incarnation)
+    until = engine.clock() + _BACKLOG_S
+    while engine.clock() < until:
+        learner = engine.state.roster.current(key.learner_id, key.incarnation)
         if learner is None or not learner.live or local_step <= learner.local_step + SLACK_STEPS:
             return
         await asyncio.sleep(_BACKLOG_POLL_S)
@@ -75,12 +75,12 @@ async def _push_outer_gradient(
     try:
         opened = _opened(engine, key, header)
     except DilocoError as error:
-        if engine.core.state.roster.current(key.learner_id, key.incarnation) is not None:
+        if engine.state.roster.current(key.learner_id, key.incarnation) is not None:
             engine.handle(failed(key, error))  # so that the round stops waiting for this push
         raise
     transfer = engine.pending_pushes.take(key, header.encoding, engine.handle)
-    if engine.deps.tape is not None:
-        engine.deps.tape.on_trace(key.learner_id, key.incarnation, header.trace)
+    if engine.tape is not None:
+        engine.tape.on_trace(key.learner_id, key.incarnation, header.trace)
     engine.handle(opened)
     engine.snapshots.on_clock(key.learner_id, key.incarnation, header.clock)
     if transfer.answer.done():
@@ -145,12 +145,12 @@ async def _stage(
         DilocoError: the push is invalid.
     """
     engine.sites.release(transfer.key)
-    ranges = decode_push(engine, header, engine.deps.settings.codec_up)
+    ranges = decode_push(engine, header, engine.settings.codec_up)
     if not is_inline(header):
         await stage_ranges(engine, transfer, ranges)
         return True
     await wait_for_room(engine, transfer)
-    began = engine.deps.clock()
+    began = engine.clock()
     num_before = num_staged = transfer.stager.num_received if transfer.stager else 0
 
     def progressed(num_bytes: int) -> None:
@@ -161,8 +161,8 @@ async def _stage(
     try:
         payload = await receive(transfer, header, requests, engine.striped_pushes, progressed)
     finally:  # Abandoned pushes are measured too, since they reveal a link that has become slow.
-        seconds = engine.deps.clock() - began
-        engine.rounds.codecs.observe(transfer.key.learner_id, num_staged - num_before, seconds)
+        seconds = engine.clock() - began
+        engine.codecs.observe(transfer.key.learner_id, num_staged - num_before, seconds)
     if payload is None:
         return transfer.answer.done()
     await stage_whole(engine, transfer, payload)
@@ -205,7 +205,7 @@ async def _receive_seed(
     if num_bytes and not engine.pending_pushes.has_room(key.learner_id, num_bytes):
         why = "too many bytes are in flight; push again later"
         error = DilocoError(Reason.OUT_OF_MEMORY_BUDGET, why)
-        engine.deps.refusals.refused("Push", error, key.learner_id)
+        engine.refusals.refused("Push", error, key.learner_id)
         raise error
     transfer = PendingPush(key, header.encoding)
     stripes = engine.striped_pushes
@@ -233,7 +233,7 @@ async def _seed_deadline(engine: Engine, key: PushKey) -> AsyncIterator[Callable
         DilocoError: NO_PROGRESS if they do not grow for ``push_timeout_s``.
     """
     learner_id, incarnation, _, fragment = key
-    limit_s = engine.deps.settings.push_timeout_s
+    limit_s = engine.settings.push_timeout_s
     staged = 0.0
 
     def progressed(num_bytes: int) -> None:

@@ -29,7 +29,7 @@ async def serve_recipient(
     if engine.closed:
         raise DilocoError(Reason.DRAINING, "the synchronizer is stopping; try again later")
     known = _known(engine, hello)
-    recovery = engine.recoveries.open(hello.learner_id, engine.core.state.term)
+    recovery = engine.recoveries.open(hello.learner_id, engine.state.term)
     recovery.lanes_for = partial(_lanes_for, engine, hello)
     site = engine.sites.of(hello.learner_id)
     outcome: DilocoError | None = DilocoError(Reason.LEARNER_GONE, "its stream broke")
@@ -43,7 +43,7 @@ async def serve_recipient(
                 site=site.name if site and site.is_relayed and hello.max_lanes else "",
             )
         )
-        interval_s = engine.core.state.settings.recovery_notice_s
+        interval_s = engine.state.settings.recovery_notice_s
         async for message in recovery.messages(interval_s):
             yield message
             if not message.HasField("waiting"):
@@ -147,7 +147,7 @@ async def _pass_on(
     await _offer(engine, recovery, donation, pb.RecoverResponse(header=header))
     expected = hello.encoding.payload_bytes
     num_bytes = 0
-    yielder = Yielder(engine.core.state, engine.deps.clock)
+    yielder = Yielder(engine.state, engine.clock)
     while num_bytes < expected:
         request = await _next_request(iterator, donation)
         if request is None:
@@ -191,7 +191,7 @@ def _bytes_released(hello: pb.RecoverHello, offset: int, size: int) -> float:
 
 def _bytes_per_round(engine: Engine) -> float:
     """Returns the lowest speed of a recovery, in bytes per round: the size of one update."""
-    state = engine.core.state
+    state = engine.state
     newest = engine.updates.newest_update(state.fragment_of(state.committed))
     return max(engine.fragments.update_bytes(newest), 1) if newest else math.inf
 
@@ -215,9 +215,9 @@ async def _final_hello(
     """Reports a donor's notices to the core until the hello that describes its copy arrives."""
     while (request := await _next_request(requests, donation)) is not None:
         if request.HasField("hello") and not request.hello.pending:
-            if engine.deps.tape is not None:
+            if engine.tape is not None:
                 trace = request.hello.trace
-                engine.deps.tape.on_trace(donation.learner_id, donation.incarnation, trace)
+                engine.tape.on_trace(donation.learner_id, donation.incarnation, trace)
             return request.hello
         if not request.HasField("copying"):
             raise malformed("a pending hello is followed by neither a notice nor the final hello")

@@ -24,12 +24,10 @@ from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
 from decoupled_diloco.values.versions import Version
 from synchronizer_server.core.events import PushKey
-from synchronizer_server.fragments.auto_codecs import AutoCodecs
-from synchronizer_server.fragments.commits import Committer
 from synchronizer_server.fragments.merger import Merger
 from synchronizer_server.fragments.pending_pushes import PendingPush
 from synchronizer_server.fragments.updates import Update
-from synchronizer_server.runner import Runner
+from synchronizer_server.leader.term import LeaderTerm
 from synchronizer_server.shards.announcing import RangedPush
 from synchronizer_server.shards.group import Group
 from synchronizer_server.shards.links import ShardLink
@@ -127,17 +125,17 @@ def relay_fetch(link: ShardLink, request: pb.FetchRangeRequest) -> AsyncGenerato
 
 
 async def whole_update(
-    group: Group, committer: Committer, codecs: AutoCodecs, fragment: int, held: Version | None
+    term: LeaderTerm, group: Group, fragment: int, held: Version | None
 ) -> Update:
     """Assembles one update from the shards' ranges, for `Fragments.updates_for`.
 
     Raises:
         DilocoError: a shard is missing or has moved on.
     """
-    gather = partial(_gather, group, committer.tensors_runner, codecs)
-    newest = committer.updates.newest_update(fragment)
+    gather = partial(_gather, term, group)
+    newest = term.updates.newest_update(fragment)
     # The leader's updates have no values, so this one does not know the fragment's length.
-    full = replace(committer.updates.full(fragment), num_elements=committer.num_elements(fragment))
+    full = replace(term.updates.full(fragment), num_elements=term.merger.num_elements(fragment))
     if newest is not None and newest.base == held and (delta := await gather(newest)):
         return delta
     whole = await gather(full)
@@ -145,9 +143,7 @@ async def whole_update(
     return whole
 
 
-async def _gather(
-    group: Group, runner: Runner, codecs: AutoCodecs, update: Update
-) -> Update | None:
+async def _gather(term: LeaderTerm, group: Group, update: Update) -> Update | None:
     """Returns an update with its payload, or None if a shard no longer has it in that form."""
     codec = get_codec(update.codec)
     size = update.num_elements
@@ -161,10 +157,10 @@ async def _gather(
                 received.take(response)
         if received.is_full != (update.base is None):
             return None
-        if not await runner.submit(partial(_put, received, whole)):
+        if not await term.tensors_runner.submit(partial(_put, received, whole)):
             return None
-    compress = codecs.compresses(update.codec)
-    payload = await runner.submit(partial(codec.pack, plain, size, compress=compress))
+    compress = term.codecs.compresses(update.codec)
+    payload = await term.tensors_runner.submit(partial(codec.pack, plain, size, compress=compress))
     return replace(update, payload=payload, known_digest=b"")
 
 

@@ -36,13 +36,11 @@ from synchronizer_server.capacity.flattening import Hub
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.core.rounds import RoundState
-from synchronizer_server.fragments.auto_codecs import AutoCodecs
 from synchronizer_server.fragments.kept import FragmentVersion
 from synchronizer_server.fragments.merger import Merged
 from synchronizer_server.fragments.pending_pushes import PendingPush
 from synchronizer_server.fragments.updates import Update, without_values
-from synchronizer_server.leader.dependencies import Dependencies
-from synchronizer_server.leader.fragments import Fragments, Handle, Spawn
+from synchronizer_server.leader.fragments import Fragments
 from synchronizer_server.leader.laggards import warn_of_laggards
 from synchronizer_server.leader.shard_proxy import (
     cut_into,
@@ -52,8 +50,9 @@ from synchronizer_server.leader.shard_proxy import (
     take_measures,
     whole_update,
 )
+from synchronizer_server.leader.term import LeaderTerm
 from synchronizer_server.merge.flattening import may_skip_flattening
-from synchronizer_server.rpc.stripes import StripedPushes, WatchStripes
+from synchronizer_server.rpc.stripes import WatchStripes
 from synchronizer_server.runner import completed
 from synchronizer_server.shards.announcing import RangedPush
 from synchronizer_server.shards.group import LOST, RETRY_S, Group, Prepared, Shards
@@ -80,23 +79,10 @@ class ShardedFragments(Fragments):
         group: the connection to the shards; None while they do not all serve.
     """
 
-    def __init__(
-        self,
-        deps: Dependencies,
-        shards: Shards,
-        codecs: AutoCodecs,
-        handle: Handle,
-        spawn: Spawn,
-        *,
-        stripes: StripedPushes,
-    ) -> None:
+    def __init__(self, term: LeaderTerm, shards: Shards) -> None:
         super().__init__()
-        self._stripes = stripes
-        self._deps = deps
+        self._term = term
         self._shards = shards
-        self._codecs = codecs
-        self._handle = handle
-        self._spawn = spawn
         self.group: Group | None = None
         self._expected: dict[PendingPush, RangedPush] = {}
         self._validating: dict[PendingPush, asyncio.Task[None]] = {}
@@ -143,12 +129,12 @@ class ShardedFragments(Fragments):
 
     def start(self) -> None:
         """Holds the rounds back until the shards are connected."""
-        self._handle(ev.ShardsChanged(problem=_CONNECTING))
-        self._spawn(self._stay_connected())
+        self._term.handle(ev.ShardsChanged(problem=_CONNECTING))
+        self._term.spawn(self._stay_connected())
         for view in self._shards.views:
             subject = f"shard {view.number}"
             view.damage = ""
-            view.on_damage = partial(self._deps.warnings.set, Reason.STORE_CORRUPT, subject)
+            view.on_damage = partial(self._term.warnings.set, Reason.STORE_CORRUPT, subject)
 
     def check_serving(self) -> None:
         """See `Fragments`."""
@@ -163,13 +149,13 @@ class ShardedFragments(Fragments):
         while True:
             try:
                 async with self._shards.connect() as group:
-                    group.lateness.on_change = partial(warn_of_laggards, self._deps)
+                    group.lateness.on_change = partial(warn_of_laggards, self._term)
                     await self._resume(group)
                     error = await shield(group.lost)
             except DilocoError as caught:
                 error = caught
             self._pause(error)
-            if error.reason in LOST and self._deps.replicas is None:
+            if error.reason in LOST and self._term.replicas is None:
                 raise error
             await asyncio.sleep(RETRY_S)
 
@@ -187,7 +173,7 @@ class ShardedFragments(Fragments):
     def connected(self) -> Group:
         """Returns the connection to the shards. Raises DilocoError UNAVAILABLE without one."""
         if self.group is None:
-            why = self._deps.core.state.shards_problem or _CONNECTING
+            why = self._term.state.shards_problem or _CONNECTING
             raise DilocoError(
                 Reason.UNAVAILABLE,
                 f"waiting for the synchronizer's shards: {why}",
@@ -203,7 +189,7 @@ class ShardedFragments(Fragments):
         return self.group
 
     async def _resume(self, group: Group) -> None:
-        if (cut := self._deps.committer.cut) is None:
+        if (cut := self._term.cut) is None:
             group.check_unused()
         else:
             self._describe(group)
@@ -215,20 +201,20 @@ class ShardedFragments(Fragments):
         group.on_lost = self._pause
         self._serving.set()
         self._log_change("", f"all {len(self._shards)} shards serve", logging.INFO)
-        self._handle(ev.ShardsChanged(problem=""))
-        if self._deps.replicas is not None:
-            self._deps.replicas.barrier.impaired("shards", is_impaired=False)
+        self._term.handle(ev.ShardsChanged(problem=""))
+        if self._term.replicas is not None:
+            self._term.replicas.barrier.impaired("shards", is_impaired=False)
 
     async def _check_peers(self, group: Group) -> None:
         """Finds out whether the shards reach each other, before a group's first round.
 
         Otherwise each attempt to flatten would end the group, and no round would ever be merged.
         """
-        if may_skip_flattening(self._deps.settings) and group is not self._checked:
+        if may_skip_flattening(self._term.settings) and group is not self._checked:
             self._apart = await group.reach_peers()
             self._checked = group
             if self._apart:
-                self._spawn(self._check_peers_again(group))
+                self._term.spawn(self._check_peers_again(group))
 
     async def _check_peers_again(self, group: Group) -> None:
         with suppress(DilocoError):  # the group has ended, and the next one is checked anew
@@ -239,31 +225,31 @@ class ShardedFragments(Fragments):
 
     def _describe(self, group: Group) -> None:
         if self._run is not None:
-            group.describe(*self._run, self._deps.settings, self._deps.claim.term)
+            group.describe(*self._run, self._term.settings, self._term.claim.term)
 
     def _pause(self, error: DilocoError) -> None:
         """Pauses the rounds. Any round that the shards have not logged will pull again."""
         was_serving = self.group is not None
         self.group = None
-        is_news = was_serving or self._deps.committer.cut is not None or error.reason in LOST
+        is_news = was_serving or self._term.cut is not None or error.reason in LOST
         self._log_change(error.reason, error.message, logging.WARNING if is_news else logging.INFO)
-        self._handle(ev.ShardsChanged(problem=error.message))
-        for round_ in self._deps.core.state.all_rounds:
+        self._term.handle(ev.ShardsChanged(problem=error.message))
+        for round_ in self._term.state.all_rounds:
             is_open = round_.state not in _LOGGED and not round_.rolled_back
             if is_open and (round_.accepted or round_.pending):
                 self.num_sums_lost += 1
                 self._settle(round_.global_step, is_logged=False)
-                self._handle(ev.SumLost(global_step=round_.global_step))
-        if (replicas := self._deps.replicas) is not None:
+                self._term.handle(ev.SumLost(global_step=round_.global_step))
+        if (replicas := self._term.replicas) is not None:
             replicas.barrier.impaired("shards", is_impaired=True)
             if replicas.can_hand_over or error.reason in LOST:
                 self.must_step_down.set()
 
     def _log_change(self, reason: str, detail: str, level: int) -> None:
         if self._changes.log("shards", reason or "serving", detail, level=level):
-            self._deps.journal.write("shards", reason=str(reason), detail=detail)
-            if self._deps.tape is not None:
-                self._deps.tape.note("shards", detail)
+            self._term.journal.write("shards", reason=str(reason), detail=detail)
+            if self._term.tape is not None:
+                self._term.tape.note("shards", detail)
 
     # -- pushes -----------------------------------------------------------------------------------
 
@@ -281,7 +267,9 @@ class ShardedFragments(Fragments):
             return await relay_range(link, header, requests)
         # The shard takes the chunks of a striped range in any order, and knows when it has all.
         has_arrived = False
-        with self._stripes.merging(key, header, requests, lambda: has_arrived) as merged:
+        with self._term.striped_pushes.merging(
+            key, header, requests, lambda: has_arrived
+        ) as merged:
             response = await relay_range(link, header, merged)
             has_arrived = response.outcome == PUSH_OUTCOME_ACCEPTED
         return response
@@ -312,7 +300,7 @@ class ShardedFragments(Fragments):
             await send_range(group.links[part.shard], key, encoding, payload)
         await push.validate()
         if key.global_step:
-            take_measures(transfer, push, self._deps.committer.merger)
+            take_measures(transfer, push, self._term.merger)
 
     async def stage_whole(self, transfer: PendingPush, payload: memoryview) -> None:
         """Splits the payload, and sends each shard its range; see `Fragments`."""
@@ -320,7 +308,7 @@ class ShardedFragments(Fragments):
         async def split_and_send() -> None:
             ranges = self.connected().ranges(transfer.key.fragment)
             cut = partial(cut_into, ranges, transfer.encoding.codec, payload)
-            encodings, payloads = zip(*await self._deps.tensors_runner.submit(cut), strict=True)
+            encodings, payloads = zip(*await self._term.tensors_runner.submit(cut), strict=True)
             await self.stage(transfer, encodings, lambda _: None, payloads)
 
         # The shards take a range only once, so a learner that resumes waits for the first attempt.
@@ -342,8 +330,8 @@ class ShardedFragments(Fragments):
 
     def _on_seed_stored(self, fragment: int, stored: asyncio.Future[Prepared | None]) -> None:
         if not stored.cancelled() and (prepared := stored.result()) is not None:
-            version = Version(self._deps.claim.term, 0, prepared.digest)
-            self._deps.committer.stage_seed(fragment, without_values(version))
+            version = Version(self._term.claim.term, 0, prepared.digest)
+            self.seed[fragment] = without_values(version)
 
     def forget(self, transfer: PendingPush) -> None:
         """See `Fragments`."""
@@ -401,16 +389,16 @@ class ShardedFragments(Fragments):
         if prepared is None or group is not self.group:
             return None  # the group has ended, which paused the rounds
         self._update_bytes[fragment] = prepared.update_bytes
-        version = Version(self._deps.claim.term, order.global_step, prepared.digest)
+        version = Version(self._term.claim.term, order.global_step, prepared.digest)
         state = without_values(version)
         if prepared.is_whole or order.HasField("roll_back_to"):
             update = Update.full(fragment, version, state.published)
         else:
             update = Update(
                 fragment=fragment,
-                base=self._deps.committer.updates.version(fragment),
+                base=self._term.updates.version(fragment),
                 result=version,
-                codec=codec_in_force(self._deps.settings.codec_down, order.codec),
+                codec=codec_in_force(self._term.settings.codec_down, order.codec),
                 num_elements=group.ranges(fragment)[-1].stop,
                 payload=b"",
             )
@@ -425,13 +413,13 @@ class ShardedFragments(Fragments):
             except DilocoError as error:
                 group.fail(error)
             else:
-                group.lateness.on_round(self._deps.core.state.pace.round_s())
+                group.lateness.on_round(self._term.state.pace.round_s())
                 return
 
     async def _commit(
         self, group: Group, record: RoundRecord, *, lacks_standby: bool = False
     ) -> None:
-        replicas = self._deps.replicas
+        replicas = self._term.replicas
         log_limit = 0 if replicas is None else replicas.leader.log_limit(record.global_step)
         await group.commit(
             record.versions, self._pinned, lacks_standby=lacks_standby, log_limit=log_limit
@@ -444,9 +432,7 @@ class ShardedFragments(Fragments):
         """See `Fragments`. Returns none, after a pause, if a shard is missing or has moved on."""
         try:
             async with self._relaying:
-                update = await whole_update(
-                    self.connected(), self._deps.committer, self._codecs, fragment, held
-                )
+                update = await whole_update(self._term, self.connected(), fragment, held)
         except DilocoError:
             await asyncio.sleep(RETRY_S)
             return []
@@ -481,15 +467,14 @@ class ShardedFragments(Fragments):
             self._saving.cancel()
 
     async def _save(self, cut: Cut, on_copied: Callable[[], None]) -> None:
-        committer = self._deps.committer
-        uploads = self._deps.uploads
+        uploads = self._term.uploads
         record = cut.record
         name = SnapshotName(record.term, record.global_step)
-        runner = committer.snapshot_runner
+        runner = self._term.snapshot_runner
         try:
             if (folder := self._shards.snapshots) is None:
                 raise DilocoError(Reason.SNAPSHOT_FAILED, "the shards have no folder for snapshots")
-            await runner.submit(partial(committer.store.pin, cut))
+            await runner.submit(partial(self._term.store.pin, cut))
             reach(FaultPoint.MID_SNAPSHOT)
             if uploads is not None:
                 await uploads.claim(name, record.run_id)

@@ -19,7 +19,6 @@ import asyncio
 import logging
 from collections import OrderedDict
 from collections.abc import Callable
-from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
@@ -29,17 +28,16 @@ from decoupled_diloco.storage.records import DAMAGE
 from decoupled_diloco.storage.snapshots import DONATING, SnapshotName, line_of
 from decoupled_diloco.v1 import admin_pb2, types_pb2
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
-from decoupled_diloco.values.curves import Curves
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.capacity import costs
 from synchronizer_server.core import effects as fx
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.snapshot_series import DISK_SHARE, SnapshotSchedule
-from synchronizer_server.leader.dependencies import Dependencies
-from synchronizer_server.leader.fragments import Fragments, Handle, Spawn
+from synchronizer_server.leader.curves import RunCurves
+from synchronizer_server.leader.positions import DataPositions
 from synchronizer_server.leader.snapshot_uploads import SnapshotUploads
+from synchronizer_server.leader.term import LeaderTerm
 from synchronizer_server.store.base import Manifest
-from synchronizer_server.store.positions import Positions
 from synchronizer_server.tasks import shield
 
 logger = logging.getLogger(__name__)
@@ -53,15 +51,8 @@ _CHECKPOINT_BYTES: Final = 16
 """Per parameter, a learner's weights, their published copy, and AdamW's two moments."""
 
 
-@dataclass(eq=False)
 class SnapshotCoordinator:
     """Handles snapshot requests, and runs their storage work off the event loop.
-
-    Args:
-        fragments: puts the model into a snapshot.
-        positions: returns the position of each data shard.
-        handle: feeds an event to the core.
-        send_all: sends a message to every connected learner.
 
     Attributes:
         num_complete: snapshots completed in this term.
@@ -70,16 +61,11 @@ class SnapshotCoordinator:
         complete_since: monotonic seconds at which it completed, or at which this term began.
     """
 
-    deps: Dependencies
-    fragments: Fragments
-    positions: Callable[[], Positions]
-    curves: Callable[[], Curves]
-    handle: Handle
-    send_all: Callable[[pb.ReportResponse], None]
-    spawn: Spawn
-
-    def __post_init__(self) -> None:
-        self._positions_at_cut = self.positions()
+    def __init__(self, term: LeaderTerm, positions: DataPositions, curves: RunCurves) -> None:
+        self._term = term
+        self._positions = positions
+        self._curves = curves
+        self._positions_at_cut = positions.current()
         self._requests: OrderedDict[str, asyncio.Future[SnapshotName]] = OrderedDict()
         self._num_copied = 0
         self._pinned: asyncio.Future[None] | None = None
@@ -87,7 +73,7 @@ class SnapshotCoordinator:
         self._awaited: dict[str, Incarnation] = {}
         self.num_complete = self.num_failed = self._num_repeats = 0
         self.complete: SnapshotName | None = None
-        self.complete_since = self.deps.clock()
+        self.complete_since = self._term.clock()
         self._last: fx.EndSnapshot | None = None
         self._schedule = SnapshotSchedule(0, self.complete_since)
         self._is_permanent = False
@@ -95,25 +81,25 @@ class SnapshotCoordinator:
 
     def start(self) -> None:
         """Looks for earlier snapshots, in the background so that no failover waits for them."""
-        self.spawn(self._find_complete())
-        if self.deps.settings.snapshot_every == AUTOMATIC:
-            self.spawn(self._take_automatically())
+        self._term.spawn(self._find_complete())
+        if self._term.settings.snapshot_every == AUTOMATIC:
+            self._term.spawn(self._take_automatically())
 
     async def _find_complete(self) -> None:
-        deps = self.deps
+        term = self._term
         try:
-            await self._run(deps.store.snapshots.clean, deps.claim.term)
-            if (uploads := deps.uploads) is None:
-                complete = await self._run(deps.store.snapshots.complete)
+            await self._run(term.store.snapshots.clean, term.claim.term)
+            if (uploads := term.uploads) is None:
+                complete = await self._run(term.store.snapshots.complete)
             else:
                 find = partial(
-                    uploads.remote.complete, deps.settings.run_id, uploads.staging.parent
+                    uploads.remote.complete, term.settings.run_id, uploads.staging.parent
                 )
                 complete = await uploads.runner.submit(find)
         except DilocoError as error:
             self._warn(f"snapshots will fail until this is fixed: {error.message}")
             return
-        line = line_of(deps.claim.term)
+        line = line_of(term.claim.term)
         valid = [manifest.name for manifest in complete if not manifest.is_discarded(line)]
         # A snapshot of this term may have completed during the search, and is then the newest.
         if valid and self.complete is None:
@@ -122,9 +108,9 @@ class SnapshotCoordinator:
 
     async def _take_automatically(self) -> None:
         """Asks for a snapshot whenever one is due. Runs until the term ends."""
-        deps = self.deps
-        state = deps.core.state
-        snapshots = deps.core.snapshots
+        term = self._term
+        state = term.state
+        snapshots = term.core.snapshots
         # A term that merges nothing, as that of a complete run, needs none.
         first_step = state.committed
         while True:
@@ -132,27 +118,26 @@ class SnapshotCoordinator:
             is_training = state.committed > first_step and not snapshots.is_at_rest
             if not is_training or snapshots.wanted or snapshots.pending is not None:
                 continue
-            if not self._schedule.is_due(state.committed, state.num_fragments, deps.clock()):
+            if not self._schedule.is_due(state.committed, state.num_fragments, term.clock()):
                 continue
             try:
                 await self._check_room()
             except DilocoError as error:
                 self._warn(f"no snapshot is taken: {error.message}")
-                self._schedule.on_begun(state.committed, deps.clock())
+                self._schedule.on_begun(state.committed, term.clock())
             else:
-                self.handle(ev.SnapshotWanted())
+                self._term.handle(ev.SnapshotWanted())
 
     async def _check_room(self) -> None:
         """Raises ``DISK_FULL`` unless a snapshot fits, so that none takes the store's space."""
-        deps = self.deps
-        if deps.uploads is not None:
+        term = self._term
+        if term.uploads is not None:
             return
-        committer = deps.committer
-        state = deps.core.state
+        state = term.state
         num_checkpoints = sum(learner.records_parts for learner in state.roster.live())
-        per_parameter = costs.snapshot_bytes(deps.settings) + _CHECKPOINT_BYTES * num_checkpoints
-        num_bytes = per_parameter * sum(map(committer.num_elements, range(state.num_fragments)))
-        if not await self._run(deps.store.snapshots.count_fitting, num_bytes):
+        per_parameter = costs.snapshot_bytes(term.settings) + _CHECKPOINT_BYTES * num_checkpoints
+        num_bytes = per_parameter * sum(map(term.merger.num_elements, range(state.num_fragments)))
+        if not await self._run(term.store.snapshots.count_fitting, num_bytes):
             raise DilocoError(
                 Reason.DISK_FULL,
                 f"one needs about {num_bytes / 1e9:.2g} GB, which is over {DISK_SHARE:.0%} of the "
@@ -172,10 +157,10 @@ class SnapshotCoordinator:
         """
         future = self._requests.get(request_id)
         if future is None:
-            state = self.deps.core.state
+            state = self._term.state
             if state.draining:
                 raise _no_more()
-            if self.deps.core.snapshots.is_at_rest and self._has_snapshot_of(state.committed):
+            if self._term.core.snapshots.is_at_rest and self._has_snapshot_of(state.committed):
                 return await self._make_permanent(self._name(state.committed))
             future = asyncio.get_running_loop().create_future()
             # Marks a failure as retrieved, in case the caller has disconnected.
@@ -185,38 +170,38 @@ class SnapshotCoordinator:
                 _, oldest = self._requests.popitem(last=False)
                 if not oldest.done():
                     oldest.set_exception(_too_many())
-            self.handle(ev.SnapshotWanted())
+            self._term.handle(ev.SnapshotWanted())
         return await shield(future)
 
     async def _make_permanent(self, name: SnapshotName) -> SnapshotName:
         # A manifest that is not submitted yet reads the flag. Any other is written first, because
         # a runner keeps the order of its jobs.
-        self._is_permanent = self.deps.core.snapshots.pending is not None
-        if (uploads := self.deps.uploads) is not None:
+        self._is_permanent = self._term.core.snapshots.pending is not None
+        if (uploads := self._term.uploads) is not None:
             await uploads.runner.submit(partial(uploads.remote.make_permanent, name))
         else:
-            await self._run(self.deps.store.snapshots.make_permanent, name)
+            await self._run(self._term.store.snapshots.make_permanent, name)
         return name
 
     def _has_snapshot_of(self, global_step: int) -> bool:
-        pending = self.deps.core.snapshots.pending
+        pending = self._term.core.snapshots.pending
         is_pending = pending is not None and pending.global_step == global_step
         return is_pending or self.complete == self._name(global_step)
 
     def on_clock(self, learner_id: str, incarnation: Incarnation, clock: types_pb2.Clock) -> None:
         """Notifies the core if a learner's clock shows its checkpoint written or progressing."""
-        core = self.deps.core
+        core = self._term.core
         pending = core.snapshots.pending
         if pending is None or clock.term != core.state.term:
             return
         if clock.snapshot == pending.global_step and learner_id in pending.awaited:
-            self.handle(
+            self._term.handle(
                 ev.SnapshotRecorded(
                     learner_id=learner_id, incarnation=incarnation, global_step=clock.snapshot
                 )
             )
         elif pending.is_advance(learner_id, progress := clock.checkpoint_progress):
-            self.handle(
+            self._term.handle(
                 ev.SnapshotProgressed(
                     learner_id=learner_id, incarnation=incarnation, progress=progress
                 )
@@ -230,7 +215,7 @@ class SnapshotCoordinator:
 
     def status(self) -> admin_pb2.SnapshotStatus:
         """Returns the status of the newest snapshots."""
-        pending = self.deps.core.snapshots.pending
+        pending = self._term.core.snapshots.pending
         last = self._last
         return admin_pb2.SnapshotStatus(
             complete=str(self.complete or ""),
@@ -251,39 +236,38 @@ class SnapshotCoordinator:
             case fx.BeginSnapshot():
                 self._begin(effect)
             case fx.KeepSnapshot():
-                self.spawn(self._keep(effect))
+                self._term.spawn(self._keep(effect))
             case fx.EndSnapshot():
                 self._end(effect)
 
     def _name(self, global_step: int) -> SnapshotName:
-        return SnapshotName(self.deps.core.state.term, global_step)
+        return SnapshotName(self._term.state.term, global_step)
 
     def _begin(self, effect: fx.BeginSnapshot) -> None:
         name = self._name(effect.global_step)
-        committer = self.deps.committer
-        self._versions = tuple(str(version) for version in committer.updates.versions())
-        live = self.deps.core.state.roster.live()
+        self._versions = tuple(str(version) for version in self._term.updates.versions())
+        live = self._term.state.roster.live()
         self._awaited = {
             x.learner_id: x.incarnation for x in live if x.learner_id in effect.awaited
         }
-        cut = committer.cut
+        cut = self._term.cut
         assert cut is not None, "a round has been published"
         assert cut.record.global_step == effect.global_step, "the next is not persisted yet"
         self._num_copied = 0
-        self._pinned = self.fragments.pin(cut, self._count_copy)
-        self._positions_at_cut = self.positions()
-        self.spawn(self._watch_pin(effect.global_step, self._pinned))
+        self._pinned = self._term.fragments.pin(cut, self._count_copy)
+        self._positions_at_cut = self._positions.current()
+        self._term.spawn(self._watch_pin(effect.global_step, self._pinned))
         self._notify(effect.global_step, over=False)
-        self._schedule.on_begun(effect.global_step, self.deps.clock())
+        self._schedule.on_begun(effect.global_step, self._term.clock())
         # Scripts that end an open-ended run may return any number of times, so that is no end.
-        has_passes = self.deps.settings.epochs > 0 and self.deps.core.snapshots.is_at_rest
-        self._is_permanent |= self.deps.core.state.finished or has_passes
+        has_passes = self._term.settings.epochs > 0 and self._term.core.snapshots.is_at_rest
+        self._is_permanent |= self._term.state.finished or has_passes
         for future in self._requests.values():
             if not future.done():
                 future.set_result(name)
                 self._is_permanent = True
         logger.info("snapshot %s begins with %s", name, ", ".join(effect.awaited) or "no learners")
-        self.deps.journal.write("snapshot_begun", snapshot=str(name), awaited=list(effect.awaited))
+        self._term.journal.write("snapshot_begun", snapshot=str(name), awaited=list(effect.awaited))
 
     def _count_copy(self) -> None:
         self._num_copied += 1
@@ -297,19 +281,19 @@ class SnapshotCoordinator:
     async def _fail(self, global_step: int, error: DilocoError) -> None:
         """Fails a snapshot. If it found damaged files, repairs the store and requests another."""
         message = error.message
-        scrub = self.deps.scrub
+        scrub = self._term.scrub
         if error.reason in DAMAGE and scrub is not None and self._num_repeats < _MAX_REPEATS:
             self._num_repeats += 1
             await scrub()
-            self.handle(ev.SnapshotWanted())
+            self._term.handle(ev.SnapshotWanted())
             message += "; the store has been checked, and another snapshot follows"
         else:
             self._num_repeats = 0
-        self.handle(ev.SnapshotFailed(global_step=global_step, message=message))
+        self._term.handle(ev.SnapshotFailed(global_step=global_step, message=message))
 
     async def _keep(self, effect: fx.KeepSnapshot) -> None:
-        settings = self.deps.settings
-        store = self.deps.store
+        settings = self._term.settings
+        store = self._term.store
         name = self._name(effect.global_step)
         keep = settings.keep_snapshots
         assert self._pinned is not None, "begun before it is kept"
@@ -320,7 +304,7 @@ class SnapshotCoordinator:
         try:
             if self._positions_at_cut.shards:
                 await self._run(store.keep_positions, self._positions_at_cut, name)
-            if curves := self.curves().until(effect.global_step):
+            if curves := self._curves.current.until(effect.global_step):
                 await self._run(store.keep_curves, curves, name)
             manifest = Manifest(
                 name=name,
@@ -331,32 +315,32 @@ class SnapshotCoordinator:
                 left_out=effect.left_out,
                 is_permanent=self._is_permanent,
             )
-            if self.deps.uploads is None:
+            if self._term.uploads is None:
                 await self._run(store.snapshots.keep, manifest, keep)
             else:
-                await self.deps.uploads.upload(manifest, keep, self._count_copy)
+                await self._term.uploads.upload(manifest, keep, self._count_copy)
                 await self._drop(name)
         except DilocoError as error:
             await self._fail(effect.global_step, error)
         else:
             self._num_repeats = 0
-            self.handle(ev.SnapshotKept(global_step=effect.global_step))
+            self._term.handle(ev.SnapshotKept(global_step=effect.global_step))
 
     def _end(self, effect: fx.EndSnapshot) -> None:
         name = self._name(effect.global_step)
         self._last = effect
-        self._schedule.on_ended(self.deps.clock())
+        self._schedule.on_ended(self._term.clock())
         self._is_permanent &= self._num_repeats > 0
         if effect.failure:
             self.num_failed += 1
-            self.fragments.unpin()
+            self._term.fragments.unpin()
             self._warn(f"snapshot {name} failed: {effect.failure}")
-            self.spawn(self._drop(name, self.deps.uploads))
+            self._term.spawn(self._drop(name, self._term.uploads))
         else:
             self.complete = name
-            self.complete_since = self.deps.clock()
+            self.complete_since = self._term.clock()
             self.num_complete += 1
-            self.deps.warnings.resolve(Reason.SNAPSHOT_FAILED, _SUBJECT)
+            self._term.warnings.resolve(Reason.SNAPSHOT_FAILED, _SUBJECT)
             self._warn_of_missing(name, effect)
             out = "; ".join(f"{k}: {v}" for k, v in effect.left_out.items())
             logger.info(
@@ -366,7 +350,7 @@ class SnapshotCoordinator:
                 f"; left out {out}" if out else "",
             )
         self._notify(effect.global_step, over=True)
-        self.deps.journal.write(
+        self._term.journal.write(
             "snapshot_failed" if effect.failure else "snapshot",
             snapshot=str(name),
             participants=list(effect.participants),
@@ -375,20 +359,20 @@ class SnapshotCoordinator:
         )
 
     def _warn(self, message: str) -> None:
-        self.deps.warnings.warn(Reason.SNAPSHOT_FAILED, _SUBJECT, message)
+        self._term.warnings.warn(Reason.SNAPSHOT_FAILED, _SUBJECT, message)
 
     def _warn_of_missing(self, name: SnapshotName, effect: fx.EndSnapshot) -> None:
         """Warns of learners that kept training but failed to deliver their checkpoints."""
         missing = [
             f"{x.learner_id} ({effect.left_out[x.learner_id]})"
-            for x in self.deps.core.state.roster.live()
+            for x in self._term.state.roster.live()
             if self._awaited.get(x.learner_id) == x.incarnation
             and effect.left_out.get(x.learner_id) not in (None, DONATING)
         ]
         if not missing:
-            self.deps.warnings.resolve(Reason.CHECKPOINT_FAILED, _SUBJECT)
+            self._term.warnings.resolve(Reason.CHECKPOINT_FAILED, _SUBJECT)
             return
-        self.deps.warnings.warn(
+        self._term.warnings.warn(
             Reason.CHECKPOINT_FAILED,
             _SUBJECT,
             f"snapshot {name} holds the model, but not the optimizer state of these learners; see "
@@ -398,18 +382,18 @@ class SnapshotCoordinator:
     async def _drop(self, name: SnapshotName, uploads: SnapshotUploads | None = None) -> None:
         """Removes a snapshot from the store, and with ``uploads`` from object storage too."""
         try:
-            await self._run(self.deps.store.snapshots.drop, name)
+            await self._run(self._term.store.snapshots.drop, name)
             if uploads is not None:
                 await uploads.runner.submit(partial(uploads.remote.drop_incomplete, name))
         except DilocoError as error:
             logger.warning("snapshot %s could not be removed yet: %s", name, error.message)
 
     def _run[*Args, T](self, job: Callable[[*Args], T], *args: *Args) -> asyncio.Future[T]:
-        return self.deps.committer.snapshot_runner.submit(lambda: job(*args))
+        return self._term.snapshot_runner.submit(lambda: job(*args))
 
     def _notify(self, global_step: int, *, over: bool) -> None:
         notice = pb.SnapshotNotice(global_step=global_step, over=over)
-        self.send_all(pb.ReportResponse(snapshot=notice))
+        self._term.send_all(pb.ReportResponse(snapshot=notice))
 
 
 def _too_many() -> DilocoError:

@@ -55,7 +55,7 @@ async def stage_ranges(
 async def _receive_ranges(
     engine: Engine, transfer: PendingPush, encodings: Sequence[types_pb2.Encoding]
 ) -> None:
-    clock = engine.deps.clock
+    clock = engine.clock
     size = transfer.encoding.payload_bytes
     began = clock()
     arrived_at = math.inf
@@ -75,9 +75,7 @@ async def _receive_ranges(
     )
     # Abandoned pushes are measured too, since they reveal a link that has become slow.
     seconds = min(arrived_at, clock()) - began
-    engine.rounds.codecs.observe(
-        transfer.key.learner_id, size if is_valid else num_arrived, seconds
-    )
+    engine.codecs.observe(transfer.key.learner_id, size if is_valid else num_arrived, seconds)
 
 
 async def stage_whole(engine: Engine, transfer: PendingPush, payload: memoryview) -> None:

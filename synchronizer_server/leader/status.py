@@ -11,43 +11,33 @@ from decoupled_diloco.v1 import admin_pb2 as pb
 from decoupled_diloco.values.counts import MAX_COUNT
 from decoupled_diloco.values.data_sources import ENDLESS
 from synchronizer_server.core.data.records import DataTotals
-from synchronizer_server.core.health.verdict import State
+from synchronizer_server.core.health.verdict import Observed, State, Verdict, judge_leader
+from synchronizer_server.core.health.writes import describe_hang, write_limit_s
 from synchronizer_server.core.pacing import Pace
 from synchronizer_server.core.roster import Learner
 from synchronizer_server.core.rounds import Round
 from synchronizer_server.core.waits import Waiting
 from synchronizer_server.leader.engine import Engine
 from synchronizer_server.leader.fine_tuning import spares_flattening
-from synchronizer_server.leader.health.verdict import health_to, judge_engine
 from synchronizer_server.leader.laggards import name_shards
 from synchronizer_server.leader.sites.monitor import learners_by_site
 from synchronizer_server.leader.sites.routing import RelayLink, Site
 from synchronizer_server.leader.source_totals import count_by_source
 from synchronizer_server.replication.replicas import Replicas
-from synchronizer_server.shards.status import shard_statuses
+from synchronizer_server.shards.group import shard_statuses
 
 
-def status_message(
-    engine: Engine,
-    labels: Mapping[str, Mapping[str, str]],
-    releases: Mapping[str, str] | None = None,
-) -> pb.GetStatusResponse:
-    """Returns the status of a synchronizer.
-
-    Args:
-        engine: the leader's engine.
-        labels: the labels that each learner sent at Join.
-        releases: the release of each.
-    """
-    state = engine.core.state
-    now = engine.deps.clock()
-    waits = [(name_shards(engine.deps, x), seconds) for x, seconds in engine.core.waits(now)]
+def status_message(engine: Engine) -> pb.GetStatusResponse:
+    """Returns the status of a synchronizer that leads."""
+    state = engine.state
+    now = engine.clock()
+    waits = [(name_shards(engine, x), seconds) for x, seconds in engine.core.waits(now)]
     verdict = judge_engine(engine, [wait for wait, _ in waits], now)
     is_merging = verdict.state in {State.HEALTHY, State.DEGRADED}
     is_all_merged = state.is_all_merged
     return pb.GetStatusResponse(
         run_id=state.settings.run_id,
-        claim=engine.claim(),
+        claim=engine.claim.to_proto(),
         state=state_name(engine),
         global_step=state.committed,
         total_global_steps=state.settings.total_global_steps,
@@ -59,23 +49,67 @@ def status_message(
         is_fine_tuning=spares_flattening(state),
         waits=_waits(engine, waits, now),
         rounds=[_round(r) for r in state.rounds if not (r.collecting and is_all_merged)],
-        learners=_learners(engine, now, labels, releases or {}),
+        learners=_learners(engine, now),
         versions=held_to(dict(enumerate(engine.updates.versions()))),
         pace=_pace(state.pace),
         totals=engine.totals.to_message(state.account.num_merged),
         uptime_seconds=now - engine.started_at,
         snapshot=engine.snapshots.status(),
         role="leading",
-        record_term=engine.deps.claim.term,
-        replication=None if engine.deps.replicas is None else _replication(engine.deps.replicas),
+        record_term=engine.claim.term,
+        replication=None if engine.replicas is None else _replication(engine.replicas),
         data=data_status(engine),
-        shards=shard_statuses(engine.deps.shards),
+        shards=shard_statuses(engine.shards),
         newest_protocol_version=ours().newest,
-        warnings=engine.deps.warnings.to_messages(),
+        warnings=engine.warnings.to_messages(),
         sites=_sites(engine),
         curves=engine.curves.sketch(),
         health=health_to(verdict),
     )
+
+
+def judge_engine(engine: Engine, waits: Sequence[Waiting], now: float) -> Verdict:
+    """Returns the verdict on the run that an engine leads, given its core's waits."""
+    state = engine.state
+    timings = engine.timings
+    replicas = engine.replicas
+    stalls = engine.health.stalls
+    lacks_lease_store = replicas is not None and not replicas.leadership.lease_store_answers
+    seen = Observed(
+        now=now,
+        began_at=engine.started_at,
+        published_at=timings.published_at,
+        # Unlike a mean, the median does not grow with the rounds that an outage has held.
+        usual_sync_s=median_low(timings.recent_syncs_s or [0.0]),
+        waits=waits,
+        store_failure=str(timings.store_failure or ""),
+        store_hang=_describe_hanging_commit(engine, now) or engine.store_hang(),
+        stalled={x.learner_id for x in state.roster.live() if stalls.stalled_s(x.learner_id, now)},
+        warnings=engine.warnings.open_reasons(),
+        failures=engine.warnings.failures(),
+        lacks_standby=replicas is not None and not replicas.core.members,
+        lacks_redis=lacks_lease_store or timings.membership_failure is not None,
+        has_ended=engine.closed,
+    )
+    return judge_leader(state, seen)
+
+
+def _describe_hanging_commit(engine: Engine, now: float) -> str:
+    """Describes a round or a seed whose write to the store hangs; empty if none does."""
+    if (since := engine.timings.writing_since) is None:
+        return ""
+    return describe_hang(now - since, leader_write_limit_s(engine))
+
+
+def leader_write_limit_s(engine: Engine) -> float:
+    """Returns the time after which a write to the leader's store hangs, in seconds."""
+    layout = engine.layout if engine.shards is None else None
+    return write_limit_s(layout, is_whole_model=not engine.state.seeded)
+
+
+def health_to(verdict: Verdict) -> pb.RunHealth:
+    """Returns a verdict as a message."""
+    return pb.RunHealth(state=verdict.state, reason=verdict.reason, message=verdict.message)
 
 
 def _waits(engine: Engine, of_core: Sequence[tuple[Waiting, float]], now: float) -> list[pb.Wait]:
@@ -84,14 +118,14 @@ def _waits(engine: Engine, of_core: Sequence[tuple[Waiting, float]], now: float)
         for w, seconds in of_core
     ]
     # A forced promotion is listed until Redis has confirmed it.
-    if (replicas := engine.deps.replicas) is not None and (why := replicas.forced_promotion):
+    if (replicas := engine.replicas) is not None and (why := replicas.forced_promotion):
         seconds = now - engine.started_at
         waits.append(pb.Wait(subject="leadership", reason="by_word", detail=why, seconds=seconds))
     return waits
 
 
 def _seconds_left(engine: Engine) -> float | None:
-    state = engine.core.state
+    state = engine.state
     if (last_step := state.length.last_step) is not None:
         round_s = engine.timings.usual_round_s(state.pace.round_s())
         return max(last_step - state.committed, 0) * round_s
@@ -109,7 +143,7 @@ def _passes(engine: Engine) -> pb.PassesStatus:
 
 def _seconds_of_passes(engine: Engine, rate: float) -> float | None:
     """Returns the time that the remaining samples take at the live learners' rate of tokens."""
-    state = engine.core.state
+    state = engine.state
     done, total = engine.meetings.count_samples()
     # A branch's samples include its parent's, unless its data is new.
     has_new_data = engine.fine_tuning.has_own_schedule
@@ -138,7 +172,7 @@ def _sites(engine: Engine) -> list[pb.SiteStatus]:
             bytes_up=site.bytes_up,
             bytes_down=site.bytes_down,
         )
-        for site, learners in learners_by_site(engine.core.state.roster, engine.sites).items()
+        for site, learners in learners_by_site(engine.state.roster, engine.sites).items()
     ]
 
 
@@ -178,10 +212,10 @@ def _replication(replicas: Replicas) -> pb.ReplicationStatus:
 
 def state_name(engine: Engine) -> str:
     """Returns starting, seeding, running, draining or complete."""
-    state = engine.core.state
+    state = engine.state
     if state.draining:
         return "draining"
-    if state.complete or state.have_passes_ended(engine.deps.clock()):
+    if state.complete or state.have_passes_ended(engine.clock()):
         return "complete"
     if state.seeded:
         return "running"
@@ -190,7 +224,7 @@ def state_name(engine: Engine) -> str:
 
 def data_status(engine: Engine) -> pb.DataStatus:
     """Returns the progress through the training data."""
-    state = engine.core.state
+    state = engine.state
     by_source = {
         name: replace(totals, length=0) if totals.length == ENDLESS else totals
         for name, totals in count_by_source(state, engine.positions.current()).items()
@@ -242,10 +276,8 @@ def _round(round_: Round) -> pb.RoundStatus:
     )
 
 
-def _learners(
-    engine: Engine, now: float, labels: Mapping[str, Mapping[str, str]], releases: Mapping[str, str]
-) -> Iterator[pb.LearnerStatus]:
-    state = engine.core.state
+def _learners(engine: Engine, now: float) -> Iterator[pb.LearnerStatus]:
+    state = engine.state
     positions = state.data.positions() if state.data is not None else {}
     totals = engine.totals
     for learner in sorted(state.roster, key=lambda learner: learner.learner_id):
@@ -273,8 +305,8 @@ def _learners(
             tokens_overwritten=work.overwritten,
             tokens_discarded=work.discarded,
             merged_share=work.merged_share,
-            labels=labels.get(learner.learner_id, {}),
-            release=releases.get(learner.learner_id, ""),
+            labels=engine.labels.get(learner.learner_id),
+            release=engine.releases.get(learner.learner_id, ""),
             data_position=position,
             data_stop=stop,
             tokens_processed=work.trained,

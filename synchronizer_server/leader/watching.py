@@ -10,7 +10,6 @@ from decoupled_diloco.rpc.wire import held_from, incarnation_from, version_to
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from synchronizer_server.fragments.updates import FULL_CODEC, Update
 from synchronizer_server.leader.engine import Engine
-from synchronizer_server.leader.incarnations import require_run, require_sender
 from synchronizer_server.leader.yielding import Yielder
 from synchronizer_server.replication.messages import SLOWEST_DISK_BYTES_PER_S
 from synchronizer_server.rpc.access import Download
@@ -29,28 +28,28 @@ async def lend_cut(engine: Engine, request: pb.LendCutRequest) -> pb.LendCutResp
     """Lends a cut, if there is a model. Raises DilocoError RUN_MISMATCH or LAYOUT_MISMATCH."""
     check_id(request.watcher_id, "watcher_id")
     _check_run(engine, request)
-    if not engine.core.state.seeded or engine.closed:
+    if not engine.state.seeded or engine.closed:
         return pb.LendCutResponse()
     return pb.LendCutResponse(cut=await engine.cuts.lend(request, engine.clock_message()))
 
 
 async def get_seed_progress(engine: Engine, _: object) -> pb.GetSeedProgressResponse:
     """Says how far the seed is. While shards load, a DilocoError shows their progress."""
-    if engine.core.state.seeded:
+    if engine.state.seeded:
         engine.fragments.check_serving()
         return pb.GetSeedProgressResponse()
     return pb.GetSeedProgressResponse(seed_progress=_seed_progress(engine))
 
 
 def _seed_progress(engine: Engine) -> pb.SeedProgress:
-    state = engine.core.state
+    state = engine.state
     if state.seeder is None or engine.layout is None:
         return pb.SeedProgress()
     mark = state.seed_progress_at
     if state.seed_persisting and engine.timings.store_failure is None:
         # The write cannot be observed, so it counts as progress for a bounded time.
         longest_s = 4 * engine.layout.num_parameters / SLOWEST_DISK_BYTES_PER_S
-        mark = min(engine.deps.clock(), mark + longest_s)
+        mark = min(engine.clock(), mark + longest_s)
     return pb.SeedProgress(
         learner_id=state.seeder[0], num_staged=len(state.seeded_fragments), mark=mark
     )
@@ -108,8 +107,8 @@ async def watch(engine: Engine, subscription: pb.WatchRequest) -> AsyncGenerator
         engine.striped_watches.sending(learner_id, subscription) as stripes,
     ):
         while True:
-            published = engine.deps.committer.published
-            if watcher is None and engine.core.state.seeded:
+            published = engine.published
+            if watcher is None and engine.state.seeded:
                 watcher = _Watcher(engine, subscription, learner_id, stripes)
             sent = False
             if watcher is not None:
@@ -144,7 +143,7 @@ class _Watcher:
         self._engine = engine
         self._stripes = stripes
         self._learner_id = learner_id
-        self._yielder = Yielder(engine.core.state, engine.deps.clock)
+        self._yielder = Yielder(engine.state, engine.clock)
         self._subscription = subscription
         self._max_chunk_bytes = agreed_chunk_bytes(subscription.max_chunk_bytes)
         self._announces = False
@@ -166,21 +165,21 @@ class _Watcher:
         engine = self._engine
         name = self._learner_id or ""
         held = self._held.get(fragment)
-        lineage = engine.core.state.lineage
+        lineage = engine.state.lineage
         if held is None or not lineage.retains(fragment, lineage.own(fragment, held)):
             # Throttle whole fragments, but only so much that the first one can still be brought up
             # to date with retained updates when the last one arrives.
-            await self._yielder.wait(engine.deps.settings.retained_updates - 1)
+            await self._yielder.wait(engine.settings.retained_updates - 1)
         if (announcement := self._announce(fragment)) is not None:
             yield pb.WatchResponse(header=announcement)
             return
-        most_bytes = engine.deps.max_peer_bytes if name else engine.deps.max_staged_bytes
+        most_bytes = engine.max_peer_bytes if name else engine.max_staged_bytes
         await engine.outflow.room(name, most_bytes)
         planned = await engine.fragments.updates_for(fragment, held)
         with engine.outflow.sending(name, sum(len(update.payload) for update in planned)):
             for update in planned:
                 if not update.known_digest:
-                    await engine.deps.committer.digest_runner.submit(update.digest)
+                    await engine.digest_runner.submit(update.digest)
                 header = self._header(update)
                 async for message in self._stripes.send(
                     header, update.payload, self._chunk_bytes()
@@ -192,7 +191,7 @@ class _Watcher:
     def _count(self, num_bytes: int, codec: str, *, is_relayed: bool) -> None:
         self._engine.totals.record_update(self._learner_id, num_bytes, codec)
         if not is_relayed and (site := self._engine.sites.of(self._learner_id)) is not None:
-            site.count_direct(self._learner_id or "", self._engine.core.state.committed, num_bytes)
+            site.count_direct(self._learner_id or "", self._engine.state.committed, num_bytes)
 
     def _announce(self, fragment: int) -> pb.UpdateHeader | None:
         """Returns a header without a payload, if the watcher has the values or fetches them."""
@@ -233,7 +232,7 @@ class _Watcher:
         return whole_bytes, FULL_CODEC
 
     def _chunk_bytes(self) -> int:
-        carried = self._engine.rounds.codecs.chunk_bytes(self._learner_id or "")
+        carried = self._engine.codecs.chunk_bytes(self._learner_id or "")
         return min(carried, self._max_chunk_bytes)
 
     def _header(self, update: Update) -> pb.UpdateHeader:
@@ -252,12 +251,12 @@ def _learner(engine: Engine, request: Download) -> str | None:
     check_id(request.watcher_id, "watcher_id")
     if not request.HasField("incarnation"):
         return None
-    require_sender(engine, request.watcher_id, incarnation_from(request.incarnation))
+    engine.require_sender(request.watcher_id, incarnation_from(request.incarnation))
     return request.watcher_id
 
 
 def _check_run(engine: Engine, request: pb.WatchRequest | pb.LendCutRequest) -> None:
-    require_run(engine, request.run_id)
+    engine.require_run(request.run_id)
     layout = engine.layout
     given = request.layout_fingerprint
     if given and layout is not None and given != layout.fingerprint:

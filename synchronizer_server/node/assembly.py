@@ -14,24 +14,19 @@ from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage.run_identity import inherited_tokens, parent_of, uid_of
 from decoupled_diloco.storage.snapshots import SnapshotName
 from decoupled_diloco.telemetry.journal import Journal
-from decoupled_diloco.v1.types_pb2 import RunOrigin
-from decoupled_diloco.values.versions import Version
-from synchronizer_server.core.data.records import WentBack
-from synchronizer_server.core.effects import RoundSummary
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.core.state import Restored, after_failover
 from synchronizer_server.core.synchronizer import SynchronizerCore
-from synchronizer_server.fragments.commits import Committer, Persisted, RecordMaker
-from synchronizer_server.fragments.merger import Merger
-from synchronizer_server.fragments.updates import UpdateHistory, without_values
-from synchronizer_server.leader.dependencies import AwakeClock, Dependencies, Resources
+from synchronizer_server.fragments.updates import without_values
+from synchronizer_server.leader.dependencies import AwakeClock, Resources
 from synchronizer_server.leader.engine import Engine
 from synchronizer_server.leader.joining import JoinHandler
 from synchronizer_server.membership.base import Membership, MembershipState
 from synchronizer_server.node.branch import with_own_data
 from synchronizer_server.replication.replicas import Replicas
 from synchronizer_server.service.switchboard import Leading
-from synchronizer_server.stats.totals import make_record, restored_from
+from synchronizer_server.stats.totals import restored_from
+from synchronizer_server.store.cut import Persisted
 from synchronizer_server.store.disk import DiskStore
 from synchronizer_server.store.run_layout import layout_from, settings_for
 from synchronizer_server.tape.recording import TapeSession
@@ -81,26 +76,25 @@ async def assemble(
     core = SynchronizerCore(
         settings, term=claim.term, num_fragments=num_fragments, restored=restored, now=clock()
     )
-    deps = Dependencies(
+    engine = Engine(
         **vars(dataclasses.replace(resources, clock=clock)),
-        settings=settings,
         core=core,
-        committer=_new_committer(settings, resources, claim.term),
         journal=Journal(resources.journal_path, observer=resources.on_event),
         max_staged_bytes=max_staged_bytes,
         max_peer_bytes=max_staged_bytes if max_peer_bytes is None else max_peer_bytes,
         claim=claim,
         replicas=replicas,
+        layout=layout,
+        went_back=None if loaded is None else loaded[0].data.went_back,
     )
-    if deps.tape_options is not None:
-        deps.tape = TapeSession(deps.tape_options, core.state, restored, deps.store_runner)
-    engine = Engine(deps, layout)
+    if engine.tape_options is not None:
+        engine.tape = TapeSession(engine.tape_options, core.state, restored, engine.store_runner)
     await _open_term(engine, loaded)
     if before_serving is not None:
         await before_serving()
     if loaded is not None:
         await engine.rounds.mark_seeded()  # Redis may have been down when the run was seeded
-    return Leading(engine, _join_handler(engine, loaded))
+    return Leading(engine, _join_handler(engine))
 
 
 async def _read_run(settings: RunSettings, resources: Resources) -> tuple[Layout, RunSettings]:
@@ -125,26 +119,21 @@ async def _resume(
     return (record, loaded[1]), restored
 
 
-def _join_handler(engine: Engine, loaded: Loaded | None) -> JoinHandler:
-    deps = engine.deps
-    origin = RunOrigin()
-    if (description := deps.store.read_run()) is not None:
-        origin.run_uid = uid_of(deps.settings.run_id, description)
-    if (went_back := _last_restore(loaded)) is not None:
+def _join_handler(engine: Engine) -> JoinHandler:
+    origin = engine.origin
+    if (description := engine.store.read_run()) is not None:
+        origin.run_uid = uid_of(engine.settings.run_id, description)
+    if (went_back := engine.went_back) is not None:
         origin.restored_snapshot = went_back.snapshot
         origin.restored_term = went_back.term
-    if deps.uploads is not None:
-        origin.snapshots_url = str(deps.uploads.remote.url)
+    if engine.uploads is not None:
+        origin.snapshots_url = str(engine.uploads.remote.url)
     if (parent := parent_of(description)) is not None:
         origin.ancestor_uids.extend(parent.uids)
         origin.branch_step = SnapshotName.parse(parent.snapshot).global_step
         origin.branch_tokens = inherited_tokens(description)
     engine.fine_tuning.begin(origin.branch_step)
-    return JoinHandler(engine, origin, parent)
-
-
-def _last_restore(loaded: Loaded | None) -> WentBack | None:
-    return None if loaded is None else loaded[0].data.went_back
+    return JoinHandler(engine, parent)
 
 
 async def _load(
@@ -158,44 +147,10 @@ async def _load(
     return loaded
 
 
-def _new_committer(settings: RunSettings, resources: Resources, term: int) -> Committer:
-    return Committer(
-        store=resources.store,
-        tensors_runner=resources.tensors_runner,
-        store_runner=resources.store_runner,
-        snapshot_runner=resources.snapshot_runner or resources.store_runner,
-        digest_runner=resources.digest_runner or resources.tensors_runner,
-        updates=UpdateHistory(settings.retained_updates),
-        term=term,
-        make_record=_never,
-    )
-
-
-def _never(*_: object) -> RoundRecord:
-    raise AssertionError("no record is made before the engine exists")
-
-
-def _record_maker(engine: Engine, went_back: WentBack | None) -> RecordMaker:
-    def make(
-        global_step: int, versions: tuple[Version, ...], summary: RoundSummary | None
-    ) -> RoundRecord:
-        assert engine.layout is not None, "a record needs the layout"
-        return make_record(
-            engine.core.state,
-            global_step=global_step,
-            versions=versions,
-            fingerprint=engine.layout.fingerprint,
-            summary=summary,
-            went_back=went_back,
-        )
-
-    return make
-
-
 def _begin_term(engine: Engine, loaded: Loaded | None) -> None:
-    store = engine.deps.store
+    store = engine.store
     term = engine.core.state.term
-    journal = engine.deps.journal
+    journal = engine.journal
     if loaded is None:
         store.begin_term(term)
         journal.write("start", term=term, global_step=0, restored=False)
@@ -211,9 +166,8 @@ def _begin_term(engine: Engine, loaded: Loaded | None) -> None:
         record, term=term, fragment=None, contributions=(), dropped=(), rolled_back=""
     )
     store.begin_term(term, first)
-    went_back = _last_restore(loaded)
-    engine.positions.load(went_back.term if went_back else 0)
-    engine.curves.load(went_back)
+    engine.positions.load(engine.went_back.term if engine.went_back else 0)
+    engine.curves.load()
     journal.write("start", term=term, global_step=record.global_step, restored=True)
     logger.info("resuming at global step %d, term %d", record.global_step, term)
 
@@ -224,9 +178,9 @@ async def _open_term(engine: Engine, loaded: Loaded | None) -> None:
     def prepare() -> None:
         _begin_term(engine, loaded)
         if engine.layout is not None:
-            engine.rounds.flattening.estimate(engine.layout, engine.deps.settings)
+            engine.rounds.flattening.estimate(engine.layout, engine.settings)
 
-    await engine.deps.store_runner.submit(prepare)
+    await engine.store_runner.submit(prepare)
     _start(engine, loaded)
     await engine.buffers.load()
     engine.positions.save_soon()
@@ -235,19 +189,18 @@ async def _open_term(engine: Engine, loaded: Loaded | None) -> None:
 
 def _start(engine: Engine, loaded: Loaded | None) -> None:
     """Initializes the fragments, the update history and replication from the loaded state."""
-    deps = engine.deps
-    deps.committer.make_record = _record_maker(engine, _last_restore(loaded))
     if loaded is None or engine.layout is None:
         return
     record, states = loaded
-    deps.committer.begin(Merger(engine.layout, deps.settings, deps.claim.term))
-    held = [without_values(x) if deps.shards else states[p] for p, x in enumerate(record.versions)]
-    deps.committer.updates.start(record.versions, held)
-    deps.committer.cut = cut = deps.store.cut()
-    description = deps.store.read_run()
+    held = [
+        without_values(x) if engine.shards else states[p] for p, x in enumerate(record.versions)
+    ]
+    engine.updates.start(record.versions, held)
+    engine.cut = cut = engine.store.cut()
+    description = engine.store.read_run()
     assert description is not None, "a record belongs to a run"
-    if deps.replicas is not None:
-        deps.replicas.start(description, Persisted(cut=cut, fragments=states))
+    if engine.replicas is not None:
+        engine.replicas.start(description, Persisted(cut=cut, fragments=states))
     engine.fragments.begin(description, engine.layout)
 
 

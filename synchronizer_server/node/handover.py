@@ -31,21 +31,20 @@ async def wait_for_relief(
     Returns:
         The reason for stepping down.
     """
-    deps = engine.deps
-    replicas = deps.replicas
+    replicas = engine.replicas
     assert replicas is not None, "an election has standbys"
     leadership = election.leadership
-    timeout_s = deps.settings.lease_timeout_s
-    detector = StallDetector(engine.core.state, deps.clock())
+    timeout_s = engine.settings.lease_timeout_s
+    detector = StallDetector(engine.core.state, engine.clock())
     working_at = clock()
     while True:
         await asyncio.sleep(timeout_s / _CHECKS_PER_TIMEOUT)
-        replicas.barrier.impaired("learners", is_impaired=detector.is_cut_off(deps.clock()))
+        replicas.barrier.impaired("learners", is_impaired=detector.is_cut_off(engine.clock()))
         stall = detector.check(
-            deps.clock(),
+            engine.clock(),
             num_elements=_largest_range(engine),
             holds_lease=leadership.holds(),
-            store_hang=deps.store_hang(),
+            store_hang=engine.store_hang(),
         )
         replicas.announce(stall)
         relief.on_notice(None if stall is None else stall.num_callers_needed)
@@ -53,7 +52,7 @@ async def wait_for_relief(
         if stall is None:
             working_at = clock()
         elif successor := replicas.core.volunteer(since=max(recent, working_at)):
-            deps.journal.write("handover", standby_id=successor, cause=stall.cause)
+            engine.journal.write("handover", standby_id=successor, cause=stall.cause)
             relief.on_handed_over(engine.core.state.committed, clock())
             return f"handing over to standby {successor}, because {stall.cause}"
         leadership.core.yields = working_at < recent and replicas.core.is_unanswered(since=recent)

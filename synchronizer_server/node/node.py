@@ -31,8 +31,8 @@ from synchronizer_server.election.leadership import STOPPING, Election, Leadersh
 from synchronizer_server.leader.dependencies import Resources
 from synchronizer_server.leader.engine import Engine
 from synchronizer_server.leader.fragments import Fragments
-from synchronizer_server.leader.health.verdict import leader_write_limit_s
 from synchronizer_server.leader.heartbeats import run_heartbeats
+from synchronizer_server.leader.status import leader_write_limit_s
 from synchronizer_server.node.assembly import assemble
 from synchronizer_server.node.handover import wait_for_relief
 from synchronizer_server.node.promotion import PromotionHandler
@@ -254,24 +254,23 @@ class Node:
             load=None if self._copy is None else self._copy.hand_over,
         )
         engine = assembled.engine
-        deps = engine.deps
-        if deps.replicas is not None:
-            deps.replicas.barrier.on_hold = lambda reason, detail: engine.handle(
+        if engine.replicas is not None:
+            engine.replicas.barrier.on_hold = lambda reason, detail: engine.handle(
                 ev.RoundHeld(reason=reason, detail=detail)
             )
             state = engine.core.state
-            deps.replicas.barrier.is_ending = lambda: state.finished or state.draining
+            engine.replicas.barrier.is_ending = lambda: state.finished or state.draining
             page = self._settings.http_address
-            deps.replicas.leader.news = lambda: ReplicaState(
-                is_run_complete=state.finished or state.have_passes_ended(deps.clock()),
+            engine.replicas.leader.news = lambda: ReplicaState(
+                is_run_complete=state.finished or state.have_passes_ended(engine.clock()),
                 page_port=parse_address(page).port if page else 0,
             )
-            engine.spawn(deps.replicas.run())
-        if deps.tape is not None:
-            engine.spawn(deps.tape.run(engine.send_to))
+            engine.spawn(engine.replicas.run())
+        if engine.tape is not None:
+            engine.spawn(engine.tape.run(engine.send_to))
         engine.fragments.start()
         engine.snapshots.start()
-        engine.spawn(deps.clock.run(engine.log_pause))
+        engine.spawn(engine.clock.run(engine.log_pause))
         engine.spawn(engine.run_timer())
         engine.spawn(run_heartbeats(engine, self.resources.membership))
         return assembled
@@ -299,14 +298,14 @@ class Node:
             await engine.positions.flush(self._settings.drain_s)
             await engine.curves.flush(self._settings.drain_s)
         self.ended_at = engine.core.state.committed
-        engine.deps.journal.write("stop", global_step=self.ended_at, leads=leads)
+        engine.journal.write("stop", global_step=self.ended_at, leads=leads)
         close_error = engine.close_error if leads else self.not_leading()
-        if engine.deps.replicas is not None:
-            engine.deps.replicas.leader.close(close_error)
+        if engine.replicas is not None:
+            engine.replicas.leader.close(close_error)
         await engine.close(close_error)
-        if engine.deps.tape is not None:
-            engine.deps.tape.close()
-        engine.deps.journal.close()
+        if engine.tape is not None:
+            engine.tape.close()
+        engine.journal.close()
         logger.info("stopped at global step %d", self.ended_at)
         self.assembled = None
         self._ended = engine

@@ -31,12 +31,12 @@ from synchronizer_server.core.health.verdict import PATIENCE_S, Verdict, judge_s
 from synchronizer_server.core.health.writes import write_limit_s
 from synchronizer_server.election.leadership import Election
 from synchronizer_server.leader.dependencies import Resources
-from synchronizer_server.leader.health.verdict import health_to
+from synchronizer_server.leader.status import health_to
 from synchronizer_server.node.assembly import Loaded
 from synchronizer_server.node.handover import Offers
 from synchronizer_server.replication.follower import Follower
 from synchronizer_server.replication.fragments import ShardedStandbyFragments, StandbyFragments
-from synchronizer_server.shards.status import shard_statuses
+from synchronizer_server.shards.group import shard_statuses
 
 logger = logging.getLogger(__name__)
 

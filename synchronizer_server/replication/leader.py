@@ -26,7 +26,6 @@ from decoupled_diloco.v1.synchronizer_pb2 import WatchRequest
 from decoupled_diloco.values.curves import Curves
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.election.authentication import Handshake, new_nonce
-from synchronizer_server.fragments.commits import Persisted
 from synchronizer_server.replication.commit_barrier import CommitBarrier
 from synchronizer_server.replication.messages import (
     MAX_ENTRIES,
@@ -46,6 +45,7 @@ from synchronizer_server.rpc.refusals import Refusals
 from synchronizer_server.rpc.stripes import StripedWatches
 from synchronizer_server.runner import Runner
 from synchronizer_server.store.base import RunDescription
+from synchronizer_server.store.cut import Persisted
 from synchronizer_server.store.positions import Positions
 from synchronizer_server.store.range_log import Held, state_bytes
 

@@ -10,9 +10,8 @@ from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.rpc.wire import malformed
 from decoupled_diloco.v1 import replication_pb2 as pb
 from decoupled_diloco.values.versions import Version
-from synchronizer_server.fragments.commits import Persisted
 from synchronizer_server.store.base import Entries
-from synchronizer_server.store.cut import Cut
+from synchronizer_server.store.cut import Cut, Persisted
 
 MAX_RECORDS: Final = 4
 """Records that wait for a standby, and records sent that it has not acknowledged."""

@@ -7,12 +7,12 @@ from decoupled_diloco.settings import RunSettings
 from synchronizer_server.core.handover import Stall
 from synchronizer_server.core.replication import ReplicationCore
 from synchronizer_server.election.leadership import Election
-from synchronizer_server.fragments.commits import Persisted
 from synchronizer_server.replication.commit_barrier import CommitBarrier
 from synchronizer_server.replication.leader import ReplicationLeader
 from synchronizer_server.rpc.refusals import Refusals
 from synchronizer_server.runner import Runner
 from synchronizer_server.store.base import RunDescription
+from synchronizer_server.store.cut import Persisted
 
 _NOTICES_PER_TIMEOUT = 4
 

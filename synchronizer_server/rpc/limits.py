@@ -98,16 +98,16 @@ def counted[K](counter: Counter[K], key: K, number: int = 1) -> Iterator[None]:
 class StreamLimits:
     """Counts the open streams of one synchronizer process.
 
-    Attributes:
+    Args:
         num_learners: returns the number of learners that are connected or expected.
     """
 
-    def __init__(self, refusals: Refusals) -> None:
+    def __init__(self, refusals: Refusals, num_learners: Callable[[], int] = lambda: 0) -> None:
         self._refusals = refusals
         self._silent: OrderedDict[int, asyncio.Timeout] = OrderedDict()
         self._serial = 0
         self._open: Counter[tuple[str, str]] = Counter()
-        self.num_learners: Callable[[], int] = lambda: 0
+        self.num_learners = num_learners
 
     async def first[T](self, kind: str, requests: AsyncIterator[T]) -> T | None:
         """Reads a stream's first message, or returns None if it ends without one.

@@ -48,16 +48,15 @@ class AdminService(rpc.AdminServiceServicer):
         """Notes which learner waits for a leader, and returns the run's settings and layout."""
         if name := request.waiting_learner_id:
             self._board.on_waiting_learner(name[:MAX_ID_CHARS])
-        leading = self._board.require_leading()
+        engine = self._board.require_leading().engine
         protocol = negotiate(request, us="the synchronizer", them="the caller")
-        engine = leading.engine
         listing = await self._listing(engine, is_full=request.lists_unshared)
         response = pb.GetRunResponse(
-            settings=settings_to_proto(engine.deps.settings),
-            seeded=engine.core.state.seeded,
-            claim=engine.claim(),
+            settings=settings_to_proto(engine.settings),
+            seeded=engine.state.seeded,
+            claim=engine.claim.to_proto(),
             protocol_version=protocol,
-            origin=leading.joins.origin,
+            origin=engine.origin,
             shard_addresses=engine.fragments.addresses,
         )
         response.MergeFrom(listing)
@@ -129,10 +128,9 @@ class AdminService(rpc.AdminServiceServicer):
     async def _listing(self, engine: Engine, *, is_full: bool) -> pb.GetRunResponse:
         """Returns the lists of tensors. The usual one is kept, because every leader probe asks."""
         layout = engine.layout
-        committer = engine.deps.committer
         if is_full:
-            run = committer.store.read_run
-            return await committer.store_runner.submit(lambda: _listing_of(layout, run() or {}))
+            run = engine.store.read_run
+            return await engine.store_runner.submit(lambda: _listing_of(layout, run() or {}))
 
         def usual() -> pb.GetRunResponse:
             if self._listed[0] is not layout:
@@ -141,7 +139,7 @@ class AdminService(rpc.AdminServiceServicer):
 
         if layout is None or self._listed[0] is layout or len(layout.tensors) <= MAX_PLAIN_TENSORS:
             return usual()
-        return await committer.store_runner.submit(usual)
+        return await engine.store_runner.submit(usual)
 
 
 def _listing_of(layout: Layout | None, description: RunDescription) -> pb.GetRunResponse:

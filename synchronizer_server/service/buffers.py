@@ -10,7 +10,6 @@ from decoupled_diloco.rpc.wire import incarnation_from, malformed
 from decoupled_diloco.storage.buffer_sets import MAX_PAYLOAD_BYTES, BufferReceiver, BufferSet
 from decoupled_diloco.v1 import buffers_pb2 as pb
 from synchronizer_server.leader.engine import Engine
-from synchronizer_server.leader.incarnations import require_current, require_run
 from synchronizer_server.rpc.convert import check_id
 from synchronizer_server.rpc.limits import MAX_OBSERVERS, MAX_PER_PEER
 
@@ -42,7 +41,7 @@ async def fetch_buffers(
     Raises:
         DilocoError: RUN_MISMATCH, TOO_MANY_STREAMS, UNAVAILABLE.
     """
-    require_run(engine, request.run_id)
+    engine.require_run(request.run_id)
     learner_id = request.learner_id and check_id(request.learner_id, "learner_id")
     with engine.limits.hold("fetch", learner_id, MAX_PER_PEER if learner_id else MAX_OBSERVERS):
         if learner_id and request.merge_wait_seconds > 0:
@@ -59,7 +58,7 @@ async def _handle_offer(
     buffers = engine.buffers
     check_id(offer.learner_id, "learner_id")
     incarnation = incarnation_from(offer.incarnation)
-    require_current(engine, offer.learner_id, incarnation)
+    engine.require_current(offer.learner_id, incarnation)
     await buffers.narrow_constants(offer)
     digest = offer.buffers.digest
     current = buffers.current
@@ -70,7 +69,7 @@ async def _handle_offer(
             await buffers.accept(offer, current if is_known and offer.num_tokens else None)
         return False
     # A seed or a last offer is not repeated, so it cannot rely on an upload that may yet fail.
-    may_skip = engine.core.state.seeded and not offer.is_last and not offer.num_tokens
+    may_skip = engine.state.seeded and not offer.is_last and not offer.num_tokens
     if not (is_awaited or buffers.wants(offer)) or (may_skip and buffers.is_arriving(offer)):
         return False
     if not offer.has_payload:
@@ -83,8 +82,8 @@ async def _handle_offer(
             )
         buffers.uploads.append(offer)
         try:
-            offered = await _receive(receiver, requests, engine.deps.settings.push_timeout_s)
-            require_current(engine, offer.learner_id, incarnation)
+            offered = await _receive(receiver, requests, engine.settings.push_timeout_s)
+            engine.require_current(offer.learner_id, incarnation)
             await buffers.accept(offer, offered)
         finally:
             buffers.uploads.remove(offer)

@@ -11,7 +11,6 @@ from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.roster import LearnerState
 from synchronizer_server.leader.engine import Engine
-from synchronizer_server.leader.incarnations import require_current
 from synchronizer_server.leader.streams import ReportStream
 from synchronizer_server.rpc.convert import MAX_FRAGMENTS, loss_from, one_line, places_from
 
@@ -26,7 +25,7 @@ async def report(
     """
     hello = (await engine.limits.opening("report", requests, "a report stream")).hello
     incarnation = incarnation_from(hello.incarnation)
-    if require_current(engine, hello.learner_id, incarnation).state is LearnerState.DRAINED:
+    if engine.require_current(hello.learner_id, incarnation).state is LearnerState.DRAINED:
         # The join checks that its data shard is still its own.
         raise DilocoError(Reason.UNKNOWN_LEARNER, f"{hello.learner_id} was retired; join again")
     with engine.limits.hold("report", hello.learner_id):
@@ -40,6 +39,8 @@ async def report(
                 yield message
         finally:
             reader.cancel()
+            if not engine.closed:
+                engine.positions.save_soon()
             engine.stream_ended(stream)
 
 
@@ -56,8 +57,8 @@ async def _read(
                 continue
             event = _event(stream, request)
             engine.handle(event)
-            if engine.deps.tape is not None and isinstance(event, ev.StepReported):
-                engine.deps.tape.reported(stream.learner_id, stream.incarnation, request.inner_step)
+            if engine.tape is not None and isinstance(event, ev.StepReported):
+                engine.tape.reported(stream.learner_id, stream.incarnation, request.inner_step)
             for message in (request.inner_step, request.heartbeat):
                 engine.snapshots.on_clock(stream.learner_id, stream.incarnation, message.clock)
             if isinstance(event, ev.StepReported):

@@ -121,8 +121,7 @@ class RangeService(rpc.SynchronizerServiceServicer):
         self, holder: RangeHolder, refusals: Refusals, stripes: StripedWatches | None = None
     ) -> None:
         self._holder = holder
-        self._limits = StreamLimits(refusals)
-        self._limits.num_learners = self._num_learners
+        self._limits = StreamLimits(refusals, self._num_learners)
         self._fetches = stripes or StripedWatches()
         self._lanes = Lanes(self._limits)
 

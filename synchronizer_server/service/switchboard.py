@@ -75,7 +75,7 @@ class Leading:
     """What the services need of one term.
 
     Attributes:
-        joins: handles Join and Leave, and holds the learners' labels and the run's origin.
+        joins: handles Join and Leave.
         once: the operators' commands that this term has carried out.
     """
 
@@ -85,7 +85,7 @@ class Leading:
 
     def status(self) -> admin_pb2.GetStatusResponse:
         """Returns the leader's current status."""
-        return status_message(self.engine, self.joins.labels, self.joins.releases)
+        return status_message(self.engine)
 
 
 @dataclass(slots=True, kw_only=True)
@@ -127,7 +127,7 @@ class Switchboard:
 
     def replication(self) -> ReplicationLeader:
         """Returns what serves standbys. Raises UNIMPLEMENTED without peers, or `not_leading`."""
-        if (replicas := self.require_leading().engine.deps.replicas) is None:
+        if (replicas := self.require_leading().engine.replicas) is None:
             raise DilocoError(
                 Reason.UNIMPLEMENTED,
                 "this synchronizer has no peers; start it with --peers and --redis",

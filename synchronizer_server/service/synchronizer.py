@@ -17,7 +17,6 @@ from decoupled_diloco.rpc.wire import (
 from decoupled_diloco.security.identity import check_site, relay_id
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import synchronizer_pb2_grpc as rpc
-from decoupled_diloco.v1.types_pb2 import RunOrigin
 from synchronizer_server.fragments.staging import (
     most_pushes,
     read_header,
@@ -26,7 +25,6 @@ from synchronizer_server.fragments.staging import (
 from synchronizer_server.leader import watching
 from synchronizer_server.leader.data_leases import lease_data
 from synchronizer_server.leader.engine import Engine
-from synchronizer_server.leader.incarnations import require_current, require_run, require_sender
 from synchronizer_server.leader.pushes import handle_push
 from synchronizer_server.leader.recovery_streams import serve_donor, serve_recipient
 from synchronizer_server.leader.sites.routing import RelayLink
@@ -50,16 +48,16 @@ async def push(engine: Engine, requests: AsyncIterator[pb.PushRequest]) -> pb.Pu
             fragment of the seed, which the learner may send again. Other pushes wait for room.
     """
     key, header = await read_header(engine.limits, requests)
-    settings = engine.deps.settings
+    settings = engine.settings
     most = most_pushes(settings.overlap)
     if header.kind in (pb.PUSH_KIND_RANGE, pb.PUSH_KIND_PART):
-        require_sender(engine, key.learner_id, key.incarnation)
+        engine.require_sender(key.learner_id, key.incarnation)
         engine.sites.release(key)  # The learner is bypassing its relay, if it has one.
         with engine.limits.hold(stream_kind(header), key.learner_id, most):
             return await engine.fragments.push_range(key, header, requests)
     if header.kind == pb.PUSH_KIND_STRIPE:
         with engine.limits.hold("stripe", key.learner_id, MAX_STRIPES):
-            require_sender(engine, key.learner_id, key.incarnation)
+            engine.require_sender(key.learner_id, key.incarnation)
             return await engine.striped_pushes.add(key, header, requests, settings.push_timeout_s)
     with engine.limits.hold("push", key.learner_id, most):
         return await handle_push(engine, key, header, requests)
@@ -76,11 +74,11 @@ async def recover(
     """
     hello = (await engine.limits.opening("recover", requests, "a recovery")).hello
     check_id(hello.learner_id, "learner_id")
-    require_current(engine, hello.learner_id, incarnation_from(hello.incarnation))
+    engine.require_current(hello.learner_id, incarnation_from(hello.incarnation))
     if len(hello.clock.known_global_steps) > MAX_FRAGMENTS:
         raise malformed(f"too many fragment versions: {len(hello.clock.known_global_steps)}")
     if hello.HasField("window"):
-        window = engine.lanes.serve(hello, requests, engine.deps.settings.push_timeout_s)
+        window = engine.lanes.serve(hello, requests, engine.settings.push_timeout_s)
         async with aclosing(window) as messages:
             async for message in messages:
                 yield message
@@ -91,9 +89,9 @@ async def recover(
                 yield message
         return
     if hello.donor:
-        if engine.deps.tape is not None:
+        if engine.tape is not None:
             incarnation = incarnation_from(hello.incarnation)
-            engine.deps.tape.on_trace(hello.learner_id, incarnation, hello.trace)
+            engine.tape.on_trace(hello.learner_id, incarnation, hello.trace)
         with engine.striped_donations.receiving(hello, requests) as merged:
             await serve_donor(engine, hello, merged)
         return
@@ -104,7 +102,7 @@ async def recover(
 
 
 async def relay(
-    engine: Engine, origin: RunOrigin, requests: AsyncIterator[pb.RelayRequest]
+    engine: Engine, requests: AsyncIterator[pb.RelayRequest]
 ) -> AsyncIterator[pb.RelayResponse]:
     """Commands a relay until it falls silent, is replaced, or the term ends.
 
@@ -112,11 +110,11 @@ async def relay(
         DilocoError: why the stream ends; RUN_MISMATCH; MALFORMED or CONFIG_INVALID for its hello.
     """
     hello = (await engine.limits.opening("relay", requests, "a relay")).hello
-    settings = engine.deps.settings
+    settings = engine.settings
     name = check_site(hello.site)
     address = check_id(hello.advertise, "advertise")
     parse_address(address)
-    require_run(engine, hello.run_id)
+    engine.require_run(hello.run_id)
     link = RelayLink(address)
     why = "its stream broke"
     with (
@@ -128,15 +126,15 @@ async def relay(
         reading.add_done_callback(lambda _: link.close("the relay is gone"))
         beat_s = settings.heartbeat_interval_s / BEATS_PER_TIMEOUT
         try:
-            engine.sites.brief(site, engine.layout, origin)
-            briefed_at = engine.deps.clock()
+            engine.sites.brief(site, engine.origin)
+            briefed_at = engine.clock()
             async with aclosing(link.requests(beat_s)) as commands:
                 async for command in commands:
                     if engine.closed:
                         raise engine.close_error
-                    if engine.deps.clock() >= briefed_at + beat_s:
-                        briefed_at = engine.deps.clock()
-                        engine.sites.brief(site, engine.layout, origin)
+                    if engine.clock() >= briefed_at + beat_s:
+                        briefed_at = engine.clock()
+                        engine.sites.brief(site, engine.origin)
                     yield pb.RelayResponse(command=command)
             if reading.done():
                 raise reading.result()
@@ -157,7 +155,7 @@ def _log(engine: Engine, site: str, address: str, why_gone: str) -> None:
     else:
         logger.info("the relay of site %s at %s has connected", site, address)
     state = "gone" if why_gone else "connected"
-    engine.deps.journal.write("relay", site=site, address=address, state=state, reason=why_gone)
+    engine.journal.write("relay", site=site, address=address, state=state, reason=why_gone)
 
 
 def _on_engine(kind: Callable[..., Rpc], handle: Callable[[Engine, Any], object]) -> Rpc:
@@ -181,12 +179,6 @@ class SynchronizerService(rpc.SynchronizerServiceServicer):
         """Removes a learner from the run."""
         return await self._board.require_leading().joins.leave(request)
 
-    @streaming
-    def Relay(self, requests: AsyncIterator[pb.RelayRequest]) -> AsyncIterator[pb.RelayResponse]:
-        """Commands one relay."""
-        leading = self._board.require_leading()
-        return relay(leading.engine, leading.joins.origin, requests)
-
     async def Watch(
         self, request: pb.WatchRequest, context: Context
     ) -> AsyncIterator[pb.WatchResponse]:
@@ -201,6 +193,7 @@ class SynchronizerService(rpc.SynchronizerServiceServicer):
 
     _watch = _on_engine(streaming, watching.watch)
     Report = _on_engine(streaming, report)
+    Relay = _on_engine(streaming, relay)
     Push = _on_engine(unary, push)
     FetchRange = _on_engine(streaming, watching.fetch_range)
     OfferStripes = _on_engine(unary, watching.offer_stripes)

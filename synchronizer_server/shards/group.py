@@ -31,6 +31,7 @@ from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage.range_files import RangeFile, encode_checkpoint
 from decoupled_diloco.v1 import shard_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
+from decoupled_diloco.v1.admin_pb2 import ShardStatus
 from decoupled_diloco.values.urls import Url
 from decoupled_diloco.values.versions import Version, digest_of_slabs
 from synchronizer_server.fragments.kept import FragmentVersion
@@ -562,3 +563,22 @@ class Group:
             await response_of(link.files.Write(outgoing.messages(pb.WriteRequest)))
         except DilocoError as error:
             raise link.view.blame(error) from None
+
+
+def shard_statuses(shards: Shards | None) -> list[ShardStatus]:
+    """Returns the status of every shard, in order."""
+    return [
+        ShardStatus(
+            address=view.address,
+            connected=view.is_connected,
+            reason="" if view.error is None else view.error.reason,
+            message="" if view.error is None else view.error.message,
+            num_parameters=view.num_parameters,
+            num_rounds=view.num_rounds,
+            num_relayed=view.num_relayed,
+            info=view.info,
+            slowdown=0.0 if view.slowdown is None else view.slowdown.lost_share,
+            stalled_seconds=view.stalled_s,
+        )
+        for view in (() if shards is None else shards.views)
+    ]

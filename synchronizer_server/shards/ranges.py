@@ -21,8 +21,7 @@ from decoupled_diloco.v1.synchronizer_pb2 import RangeRequest
 from decoupled_diloco.values.versions import Version
 from synchronizer_server.fragments.fetches import updates_for
 from synchronizer_server.fragments.kept import KeptCopies
-from synchronizer_server.fragments.merger import Merged
-from synchronizer_server.fragments.rebasing import shift_to
+from synchronizer_server.fragments.merger import Merged, shift_to
 from synchronizer_server.fragments.updates import Update, UpdateHistory, without_values
 from synchronizer_server.runner import Runner
 from synchronizer_server.shards.store import ShardStore

@@ -30,6 +30,25 @@ _RECIPE_KEY: Final = "recipe"
 _decoded = remembering_last(decode_run)
 
 
+def layout_description(layout: Layout) -> dict[str, object]:
+    """Returns the layout as JSON values, for the store."""
+    return {
+        "strategy": str(layout.strategy),
+        "num_fragments": layout.num_fragments,
+        "fingerprint": layout.fingerprint,
+        "tensors": [
+            {
+                "name": t.name,
+                "shape": list(t.shape),
+                "dtype": t.dtype,
+                "role": str(t.role),
+                "aliases": list(t.aliases),
+            }
+            for t in layout.tensors
+        ],
+    }
+
+
 def describe_recipe_values(settings: RunSettings) -> RunDescription:
     """Returns the keys that record a run's recipe in its description; none for a classic run."""
     if settings.recipe == CLASSIC:

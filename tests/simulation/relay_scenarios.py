@@ -120,7 +120,7 @@ def a_released_push_never_comes(seed):
         engine, learner = fleet.leader().engine, fleet.learners[1]
 
         def hang(_):
-            engine.deps.tensors_runner.hangs_until = fleet.scheduler.now + 0.4
+            engine.tensors_runner.hangs_until = fleet.scheduler.now + 0.4
 
         def stall(name):
             if name == "PushRequest.header:before":

@@ -37,7 +37,7 @@ def test_reported_shares_match_the_model_through_kills_and_a_failover(seed):
             fleet.run_to(6 * number + rng.uniform(3, 6))
             fleet.restart(victim or fleet.leader(), rng.uniform(1, 20))
         fleet.run_to(26)
-        status = status_message(fleet.engine, {})
+        status = status_message(fleet.engine)
         assert status.record_term > 1
         for row in status.learners:
             tokens = [x.num_tokens * (x.learner_id == row.learner_id) for x in fleet.steps]

@@ -14,4 +14,4 @@ def test_an_unknown_extension_survives_a_failover():
         fleet.restart(first, 60)
         fleet.run_to(3)
         assert fleet.leader() is not first
-        assert fleet.engine.deps.committer.cut.record.extensions.unknown == unknown
+        assert fleet.engine.cut.record.extensions.unknown == unknown

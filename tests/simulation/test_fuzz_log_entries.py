@@ -38,7 +38,7 @@ def stage(stager, messages):
 def test_a_mutated_log_entry_never_yields_a_wrong_state(codec_up):
     with directed_fleet(0, codec_up=codec_up) as fleet:
         leader, _ = fleet.until_healthy()
-        cut, claim = leader.store.cut(), leader.engine.deps.claim
+        cut, claim = leader.store.cut(), leader.engine.claim
         fragment, states = cut.record.fragment, fleet.oracle.lineages.states
         with cut.log.reading(cut.held[fragment].files[-1]) as content:
             entry = read_entry(content)

@@ -106,7 +106,7 @@ async def pass_time(fleet: LoopbackLeader, new: Trainee, *, awaits_notice: bool)
     recoveries = core._recoveries._recoveries.values()
     keep_alives = new.learner._session.exchange.connection.join_progress
     fleet.skip(LIMIT_S / 3)
-    now, count = fleet.engine.deps.clock(), keep_alives.count
+    now, count = fleet.engine.clock(), keep_alives.count
     await until(lambda: all(x.last_seen_at >= now for x in core.state.roster.live()))
     await until(lambda: keep_alives.count > count or not recoveries)
     if awaits_notice:
@@ -126,7 +126,7 @@ async def test_a_long_copy_is_awaited_only_while_it_progresses(
         for module in ("donor", "join_wait"):
             monkeypatch.setattr(
                 f"learner_client.sync.{module}.Watchdog",
-                lambda meter, limit_s, _: Watchdog(meter, limit_s, fleet.engine.deps.clock),
+                lambda meter, limit_s, _: Watchdog(meter, limit_s, fleet.engine.clock),
             )
         donor = Trainee(fleet, "donor")
         new = Trainee(fleet, "new", recover="peer", join_timeout_s=LIMIT_S)
@@ -145,8 +145,8 @@ async def test_a_long_copy_is_awaited_only_while_it_progresses(
             await fleet.committed_is(3)
             joining = asyncio.create_task(asyncio.to_thread(new.run, 1))
             await until(lambda: any(x.is_copying for x in recoveries))
-            ends_at = fleet.engine.deps.clock() + 4 * LIMIT_S
-            while recoveries and fleet.engine.deps.clock() < ends_at:
+            ends_at = fleet.engine.clock() + 4 * LIMIT_S
+            while recoveries and fleet.engine.clock() < ends_at:
                 await pass_time(fleet, new, awaits_notice=progresses)
             assert bool(recoveries) == progresses
             if progresses:

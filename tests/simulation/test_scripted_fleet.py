@@ -270,7 +270,7 @@ def test_a_learner_keeps_training_while_no_synchronizer_answers():
 def test_after_a_kill_nothing_of_the_dead_synchronizer_reaches_the_store():
     async def main() -> None:
         async with scripted_fleet(SPEC) as fleet:
-            runner = fleet.synchronizer.engine.deps.committer.store_runner
+            runner = fleet.synchronizer.engine.store_runner
             await fleet.apply(StopSynchronizer())
             written: list[str] = []
             done = runner.submit(lambda: written.append("late"))

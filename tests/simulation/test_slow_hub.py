@@ -75,12 +75,12 @@ def is_in_sync(fleet, standby):
 
 
 def status_of(leader):
-    return status_message(leader.engine, {})
+    return status_message(leader.engine)
 
 
 def warnings_of(leader):
     """Returns the message of each open warning about a standby or a shard, by its reason."""
-    found = (x for x in leader.engine.deps.warnings.to_messages() if not x.resolved)
+    found = (x for x in leader.engine.warnings.to_messages() if not x.resolved)
     return {x.reason: x.message for x in found if x.subject.startswith(("standby", "shard"))}
 
 
@@ -192,12 +192,12 @@ def test_dropped_standby_fails_its_trials_outside_the_set_and_returns_once_it_is
         assert list(warnings_of(leader)) == ["STANDBY_DROPPED"]
         (replica,) = status_of(leader).replication.replicas
         assert (replica.in_sync, replica.dropped) == (False, True)
-        pace = leader.engine.deps.replicas.core.standbys[replica.standby_id].pace
-        revision = leader.engine.deps.replicas.core.revision
+        pace = leader.engine.replicas.core.standbys[replica.standby_id].pace
+        revision = leader.engine.replicas.core.revision
         assert pace_over(fleet, FIRST_PAUSE_S - 1) > 0.95
         assert within(fleet, 30, lambda: pace.is_awaited)
         assert within(fleet, 30, lambda: not pace.is_awaited)
-        assert leader.engine.deps.replicas.core.revision == revision, "the set has not changed"
+        assert leader.engine.replicas.core.revision == revision, "the set has not changed"
         fleet.network.links.clear()
         assert not within(fleet, 2 * FIRST_PAUSE_S - 1, lambda: pace.is_awaited)
         assert within(fleet, 15, lambda: is_in_sync(fleet, standby) and not warnings_of(leader))
@@ -262,4 +262,4 @@ def test_long_round_of_a_large_model_is_no_stall(elements_per_s, monkeypatch):
             shard.disk_hangs_until = fleet.scheduler.now + 2048 / elements_per_s
         before = fleet.oracle.num_rounds_published
         assert within(fleet, 300, lambda: fleet.oracle.num_rounds_published > before + 12)
-        assert not {"SHARD_STALLED", "SHARD_SLOW"} & leader.engine.deps.warnings.counts.keys()
+        assert not {"SHARD_STALLED", "SHARD_SLOW"} & leader.engine.warnings.counts.keys()

@@ -6,7 +6,7 @@ from tests.simulation.simulation_scenarios import FOREVER_S, directed_fleet
 
 
 def open_warnings(process):
-    status = status_message(process.engine, {})
+    status = status_message(process.engine)
     return {x.reason: f"{x.subject}: {x.message}" for x in status.warnings if not x.resolved}
 
 

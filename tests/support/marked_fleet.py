@@ -197,14 +197,14 @@ def assert_no_step_is_merged_twice(fleet: MarkedFleet) -> None:
 
 
 def listed_as_merged(fleet: MarkedFleet) -> set[int]:
-    data = fleet.engine.deps.committer.cut.record.data.sources[0]
+    data = fleet.engine.cut.record.data.sources[0]
     unmerged = [range(x.merged_to, x.stop) for x in data.leases]
     unmerged += [range(x.start, x.stop) for x in data.returned]
     return set(range(data.num_issued)).difference(*unmerged)
 
 
 def warnings_of(fleet: MarkedFleet) -> dict[str, str]:
-    found = fleet.engine.deps.warnings.to_messages()
+    found = fleet.engine.warnings.to_messages()
     return {x.subject: x.message for x in found if x.reason == "WORK_DISCARDED" and not x.resolved}
 
 

@@ -4,7 +4,6 @@ The core learns only the verdicts, as events. A tape therefore replays whatever 
 """
 
 from collections import deque
-from collections.abc import Callable
 from statistics import fmean
 from typing import Final
 
@@ -18,9 +17,9 @@ from synchronizer_server.core.health.shares import ShareJudge
 from synchronizer_server.core.health.stalls import StallDetector
 from synchronizer_server.core.roster import Learner, LearnerState
 from synchronizer_server.core.slowness import SlowMeter
-from synchronizer_server.leader.dependencies import Dependencies
 from synchronizer_server.leader.health.mistakes import MistakeMonitor
 from synchronizer_server.leader.health.peers import PeerMonitor
+from synchronizer_server.leader.term import LeaderTerm
 
 _FLEET: Final = "fleet"
 _MAX_NAMED_FAULTS: Final = 3
@@ -45,25 +44,22 @@ _OUTAGE_SYNCS: Final = 3
 class HealthMonitor:
     """Turns the learners' reports into quarantines and warnings.
 
-    Args:
-        handle: feeds an event to the engine.
-
     Attributes:
         peers: compares the learners, and quarantines the harmful ones.
         stalls: knows which learners are stalled.
     """
 
-    def __init__(self, deps: Dependencies, handle: Callable[[ev.Event], object]) -> None:
-        settings = deps.settings
+    def __init__(self, term: LeaderTerm) -> None:
+        settings = term.settings
         self.stalls = StallDetector(settings.stall_after_s)
         self._losses = LossJudge(settings.sync_interval, settings.loss_tolerance)
-        self._state = deps.core.state
-        self._warnings = deps.warnings
+        self._state = term.state
+        self._warnings = term.warnings
         self._mistakes = MistakeMonitor(self._state, self._warnings)
         self._shares = ShareJudge(self._state)
         self._transfers = SlowMeter(fmean)
-        self.peers = PeerMonitor(self._state, self._warnings, handle)
-        self._journal = deps.journal
+        self.peers = PeerMonitor(self._state, self._warnings, term.handle)
+        self._journal = term.journal
         self._diverged: set[str] = set()
         self._sent: dict[str, set[Reason]] = {}
         self._steps_left: dict[str, int | None] = {}

@@ -5,8 +5,8 @@ from typing import Final
 
 from decoupled_diloco.errors import Reason
 from synchronizer_server.core.roster import Learner
-from synchronizer_server.leader.dependencies import Dependencies
 from synchronizer_server.leader.sites.routing import Site, Sites
+from synchronizer_server.leader.term import LeaderTerm
 
 _UNUSED_AFTER_S: Final = 60.0
 _UNUSED_AFTER_SYNCS: Final = 2
@@ -24,9 +24,9 @@ def learners_by_site(roster: Iterable[Learner], sites: Sites) -> dict[Site, list
 class SiteMonitor:
     """Checks the sites of one term after each round, since only rounds use their links."""
 
-    def __init__(self, deps: Dependencies, sites: Sites) -> None:
-        self._deps = deps
-        self._state = deps.core.state
+    def __init__(self, term: LeaderTerm, sites: Sites) -> None:
+        self._term = term
+        self._state = term.state
         self._sites = sites
         self._journaled: dict[Site, list[str]] = {}
         self._is_named: dict[Site, bool] = {}
@@ -41,7 +41,7 @@ class SiteMonitor:
             if (ids := [x.learner_id for x in learners]) != self._journaled.get(site):
                 self._journaled[site] = ids
                 every_id = [x.learner_id for x in learners_by_site(roster, self._sites)[site]]
-                self._deps.journal.write("site", site=site.name, learners=every_id)
+                self._term.journal.write("site", site=site.name, learners=every_id)
                 self._is_named[site] = bool(every_id)
             self._set(Reason.RELAY_LOST, site, self._why_lost(site, learners))
             self._set(Reason.RELAY_UNUSED, site, self._why_unused(site, learners))
@@ -49,7 +49,7 @@ class SiteMonitor:
     def _set(self, reason: Reason, site: Site, message: str) -> None:
         if bool(message) != ((reason, site) in self._open):
             self._open ^= {(reason, site)}
-            self._deps.warnings.set(reason, f"site {site.name}", message)
+            self._term.warnings.set(reason, f"site {site.name}", message)
 
     def _why_lost(self, site: Site, learners: list[Learner]) -> str:
         if site.uses_relays(learners):

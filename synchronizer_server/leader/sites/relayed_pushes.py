@@ -53,9 +53,9 @@ async def push_through_relays(engine: Engine, transfer: PendingPush, header: pb.
         ranges = ranges_at_hub(engine, key.fragment)
         if not header.ranges:
             raise malformed("a relayed push has no ranges")
-        decode_payload(header, ranges, engine.deps.settings.codec_up)
+        decode_payload(header, ranges, engine.settings.codec_up)
         is_older = header.base.digest != engine.updates.version(key.fragment).digest
-        if is_older and not engine.deps.settings.keeps_delayed_steps:
+        if is_older and not engine.settings.keeps_delayed_steps:
             engine.sites.release(key)  # The hub must rebase it.
             return False
         push = batch.pushes[key] = RelayedPush(transfer, RangedPush(key, ranges, batch.carriers))
@@ -70,7 +70,7 @@ async def push_through_relays(engine: Engine, transfer: PendingPush, header: pb.
 
 def _pending(engine: Engine, push: RelayedPush) -> Pending:
     key = push.transfer.key
-    round_ = engine.core.state.round_for(key)
+    round_ = engine.state.round_for(key)
     assert round_ is not None, "a push is released when it is answered"
     return round_.pending[key.learner_id]
 
@@ -100,16 +100,16 @@ def _hold(engine: Engine, push: RelayedPush, cause: str) -> None:
 
 def _pause_sums(engine: Engine, site: Site, why: object) -> None:
     """Keeps pushes away from relays that fail although they send heartbeats."""
-    pause_s = _PAUSE_TIMEOUTS * engine.deps.settings.push_timeout_s
-    if site.sums_after <= engine.deps.clock():
+    pause_s = _PAUSE_TIMEOUTS * engine.settings.push_timeout_s
+    if site.sums_after <= engine.clock():
         text = "a sum of site %s failed, so its learners push directly for %g s: %s"
         logger.warning(text, site.name, pause_s, why)
-    site.sums_after = engine.deps.clock() + pause_s
+    site.sums_after = engine.clock() + pause_s
 
 
 def _patience_s(engine: Engine, push: RelayedPush) -> float:
     """How long the relays may be silent about a push. That is several of their heartbeats."""
-    return max(_pending(engine, push).limit_s / 2, engine.deps.settings.heartbeat_interval_s)
+    return max(_pending(engine, push).limit_s / 2, engine.settings.heartbeat_interval_s)
 
 
 def _doubt_silent(batch: Batch, patience_s: float) -> bool:
@@ -160,7 +160,7 @@ async def _validate(engine: Engine, batch: Batch, push: RelayedPush) -> bool:
     key = push.transfer.key
     patience_s = _patience_s(engine, push)
     size = push.transfer.encoding.payload_bytes
-    validation_s = engine.deps.settings.push_timeout_s / 2
+    validation_s = engine.settings.push_timeout_s / 2
     num_arrived = 0
     latest_at = loop.time() + patience_s
 
@@ -193,10 +193,10 @@ async def _sum_all(engine: Engine, batch: Batch) -> None:
     """Sums the weighed pushes once the whole batch is weighed, or a deadline has passed."""
     due_at = None
     while pushes := batch.weighed():
-        now = engine.deps.clock()
+        now = engine.clock()
         if due_at is None:
             pending = _pending(engine, pushes[0])
-            floor_s = engine.deps.settings.push_floor_s
+            floor_s = engine.settings.push_floor_s
             took_s = pending.held_since - pending.asked_at - pending.held_s
             due_at = now + max(took_s, max(pending.limit_s, floor_s) / 2 - took_s)
         # A command holds the squares of all its pushes.
@@ -226,7 +226,7 @@ class _Sum:
         serial = next(engine.sites.serials)
         self._key = first.key._replace(
             learner_id=relay_id(self._site.name),
-            incarnation=Incarnation(engine.core.state.term, serial),
+            incarnation=Incarnation(engine.state.term, serial),
         )
         self._ranges = RangedPush(self._key, first.ranges, batch.carriers)
         weighed = [_pending(engine, x).weighed for x in pushes]
@@ -259,9 +259,7 @@ class _Sum:
 
     def _order(self) -> None:
         first = self._pushes[0].transfer
-        skips_zstd = self._engine.rounds.codecs.skips_zstd(
-            first.key.learner_id, first.encoding.codec
-        )
+        skips_zstd = self._engine.codecs.skips_zstd(first.key.learner_id, first.encoding.codec)
         for shard, *_ in self._ranges.ranges:
             order = shard_pb2.SumRanges(name=self._ranges.name(shard), compress=not skips_zstd)
             for push, weight in zip(self._pushes, self._summands.weights, strict=True):
@@ -277,18 +275,18 @@ class _Sum:
         num_bytes = sum(x.payload_bytes for x in encodings)
         whole = types_pb2.Encoding(codec=codec, payload_bytes=num_bytes)
         header = pb.PushHeader(fragment=self._key.fragment, encoding=whole, ranges=encodings)
-        decode_payload(header, self._ranges.ranges, engine.deps.settings.codec_up)
+        decode_payload(header, self._ranges.ranges, engine.settings.codec_up)
         transfer = self._transfer = engine.pending_pushes.take(self._key, whole, self._report)
         await stage_ranges(engine, transfer, encodings)
-        began = engine.deps.clock()
+        began = engine.clock()
         if (failure := await self._staged) is not None:
             raise DilocoError(failure.reason, failure.message)
         if transfer.norms is None or not self._summands.may_have(transfer.norms):
             raise DilocoError(Reason.NORM_BOUND, "the sum is longer than its pushes")
         keys = tuple(x.transfer.key for x in self._pushes)
         for key in keys:  # The site's link decides on their codec and chunks.
-            engine.rounds.codecs.observe(key.learner_id, num_bytes, engine.deps.clock() - began)
-        state = engine.core.state
+            engine.codecs.observe(key.learner_id, num_bytes, engine.clock() - began)
+        state = engine.state
         if self._key.global_step in state.early:
             self._hold(ev.WAIT_FOR_ROUND)
         while self._key.global_step in state.early:  # noqa: ASYNC110 - no effect marks its end
@@ -330,8 +328,8 @@ class _Sum:
 
     async def _watch(self) -> None:
         """Raises DilocoError if a relay freezes while it sums, or if the sum does not arrive."""
-        clock = self._engine.deps.clock
-        limit_s = self._engine.deps.settings.push_timeout_s / 2
+        clock = self._engine.clock
+        limit_s = self._engine.settings.push_timeout_s / 2
         num_arrived = self._site.num_arrived
         progressed_at = clock()
         while True:

@@ -14,7 +14,6 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason
-from decoupled_diloco.layout import Layout
 from decoupled_diloco.rpc.wire import malformed
 from decoupled_diloco.security.identity import relay_id
 from decoupled_diloco.v1 import shard_pb2
@@ -22,14 +21,13 @@ from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1.types_pb2 import RunOrigin
 from synchronizer_server.core.events import PushKey
 from synchronizer_server.core.roster import Learner
-from synchronizer_server.fragments.commits import layout_description
 from synchronizer_server.fragments.pending_pushes import PendingPush
-from synchronizer_server.leader.dependencies import Dependencies
-from synchronizer_server.leader.fragments import Fragments
+from synchronizer_server.leader.term import LeaderTerm
 from synchronizer_server.rpc.limits import counted
 from synchronizer_server.shards.announcing import RangedPush
 from synchronizer_server.shards.description import describe_run
 from synchronizer_server.shards.links import Commands, SilenceTimer
+from synchronizer_server.store.run_layout import layout_description
 
 _SETTINGS_OF_RELAYS: Final = (
     "run_id", "num_learners", "num_fragments", "overlap", "strategy", "merge", "granularity",
@@ -203,17 +201,14 @@ class Batch:
 class Sites:
     """The sites of one term.
 
-    Args:
-        fragments: where the relays send their sums.
-
     Attributes:
         serials: numbers the sums, so that no two have the same key.
     """
 
-    def __init__(self, deps: Dependencies, fragments: Fragments) -> None:
-        self._deps = deps
-        self._state = deps.core.state
-        self._fragments = fragments
+    def __init__(self, term: LeaderTerm) -> None:
+        self._term = term
+        self._state = term.state
+        self._fragments = term.fragments
         self._sites: dict[str, Site] = {}
         self._relay_ids: Counter[str] = Counter()
         self._batches: dict[PushKey, Batch] = {}
@@ -260,9 +255,10 @@ class Sites:
         for key in [key for key, batch in self._batches.items() if link in batch.carriers]:
             self.release(key)
 
-    def brief(self, site: Site, layout: Layout | None, origin: RunOrigin) -> None:
+    def brief(self, site: Site, origin: RunOrigin) -> None:
         """Divides the ranges among a site's relays, and tells each what it does not know yet."""
         fragments = self._fragments
+        layout = self._term.layout
         if layout is None or not (site.relays and fragments.is_serving):
             site.carriers = ()
             return
@@ -270,7 +266,7 @@ class Sites:
         site.carriers = [links[i % len(links)] for i in range(len(fragments.addresses) or 1)]
         for link in links:
             if link.run != layout.fingerprint:
-                settings = {x: getattr(self._deps.settings, x) for x in _SETTINGS_OF_RELAYS}
+                settings = {x: getattr(self._term.settings, x) for x in _SETTINGS_OF_RELAYS}
                 for message in describe_run(layout_description(layout), settings):
                     link.send(shard_pb2.ControlRequest(run=message))
                 link.run = layout.fingerprint
@@ -279,7 +275,7 @@ class Sites:
                 shard_pb2.RelayPlace(
                     shard_addresses=fragments.addresses,
                     shards=[i for i, x in enumerate(site.carriers) if x is link],
-                    addresses=self._deps.addresses,
+                    addresses=self._term.addresses,
                     origin=RunOrigin(run_uid=origin.run_uid, restored_term=origin.restored_term),
                 )
             )
@@ -306,7 +302,7 @@ class Sites:
             return
         if round_.pending[key.learner_id].is_early and not state.settings.keeps_delayed_steps:
             return  # The hub must rebase it.
-        if state.now < site.sums_after or not self._deps.committer.merger.can_sum(key.fragment):
+        if state.now < site.sums_after or not self._term.merger.can_sum(key.fragment):
             return
         newest = state.lineage.current(key.fragment).global_step
 

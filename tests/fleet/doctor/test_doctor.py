@@ -121,7 +121,7 @@ async def test_each_problem_of_a_shard_is_a_warning_with_its_remedy(tmp_path, mo
             await replica.stop_shard(number)
             replica.start_shard(number, advertise=advertise)
         await replica.stop_shard(3)
-        shards = replica.engine.deps.shards
+        shards = replica.engine.shards
         await until(lambda: shards.advertised[1:3] == [NOWHERE, replica.address])
         await until(lambda: not shards.views[3].is_connected)
         small, unreachable, foreign, missing = await of_shards(replica.address)
@@ -160,7 +160,7 @@ async def test_the_shards_of_a_standby_are_checked_too(tmp_path, monkeypatch):
     async with running(tmp_path / "a", 2) as leader, running(tmp_path / "b", 2) as standby:
         following.append(standby.engine)
         await standby.stop_shard(1)
-        await until(lambda: not standby.engine.deps.shards.views[1].is_connected)
+        await until(lambda: not standby.engine.shards.views[1].is_connected)
         found = await of_shards(f"{standby.address},{leader.address}", "--role", "synchronizer")
     assert [x[0] for x in found] == ["ok", "ok", "ok", "warn"]
     assert found[3][1].startswith(f"shard 1 of standby {standby.address} at")

@@ -17,7 +17,7 @@ def warnings_of(fleet):
 
 
 def status_of(fleet):
-    return status_message(fleet.replica.engine, {})
+    return status_message(fleet.replica.engine)
 
 
 async def test_status_follows_a_site_through_the_loss_of_its_relays(tmp_path):

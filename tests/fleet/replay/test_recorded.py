@@ -309,7 +309,7 @@ async def test_rounds_after_an_outage_are_damped_and_replay_from_tape_and_log(tm
         for name in "abc" * 32:  # the event loop stands still
             bench.step(name)
         await bench.run(10)
-        _, logged = bench.engine.deps.committer.store.load()
+        _, logged = bench.engine.store.load()
     tape = Tape(tmp_path)
     damped = [x.round for x in tape if x.round.damping]
     assert sorted(x.fragment for x in damped) == [0, 1, 2, 3]
@@ -346,7 +346,7 @@ async def test_layer_frozen_in_mid_run_stops_and_replays_from_tape_and_log(tmp_p
             assert all(torch.equal(x.model[1].weight, frozen) for x in bench.toys.values())
             await bench.run(14)
             assert not torch.equal(published_weight(bench), frozen)
-            _, logged = bench.engine.deps.committer.store.load()
+            _, logged = bench.engine.store.load()
         assert replay(Tape(tmp_path), Toy).hash == hash_of(logged[p].digest() for p in range(4))
 
 

@@ -21,8 +21,8 @@ async def test_tape_names_the_rounds_that_were_not_flattened(tmp_path, recipe, s
         for obstacle in ("", "it lacks something", ""):
             fragments.hub = fragments.hub._replace(obstacle=obstacle)
             await bench.run(5)
-        _, logged = bench.engine.deps.committer.store.load()
-        listed = bench.engine.deps.warnings.to_messages()
+        _, logged = bench.engine.store.load()
+        listed = bench.engine.warnings.to_messages()
     tape = Tape(tmp_path)
     rounds = (x.round for x in tape if x.HasField("round"))
     assert [key for key, _ in groupby(x.skips_flattening for x in rounds)] == skips

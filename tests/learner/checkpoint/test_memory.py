@@ -91,4 +91,4 @@ async def test_the_leader_lists_the_warning(tmp_path, monkeypatch):
         options = {"address": fleet.address, "_environ": {"DILOCO_CHECKPOINTS": str(tmp_path)}}
         async with Learner(model, optimizer, learner_id="a", tokens_per_step=1, **options):
             descend(model, optimizer)
-            await until(lambda: fleet.engine.deps.warnings.counts["MEMORY_TOO_SMALL"] == 1)
+            await until(lambda: fleet.engine.warnings.counts["MEMORY_TOO_SMALL"] == 1)

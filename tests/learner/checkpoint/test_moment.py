@@ -234,7 +234,7 @@ async def test_a_donor_makes_no_other_copy_until_it_has_sent_its_state(tmp_path,
         )
         name = await take_snapshot(fleet, script)
         assert not copies
-        status = status_message(fleet.engine, {})
+        status = status_message(fleet.engine)
         assert dict(status.snapshot.left_out) == {"a": DONATING, "b": STARTING}
         assert "CHECKPOINT_FAILED" not in {x.reason for x in status.warnings}
         assert not (snapshots / str(name) / "a.safetensors").exists()

@@ -57,7 +57,7 @@ async def test_a_branch_keeps_the_sources_and_seeds_and_may_add_more(tmp_path, c
         trained = await draw(parent, {"web": 400}, 100, seed=3)
         await parent.train_until(lambda: hub.engine.core.state.data.totals.merged)
         await parent.snapshot()
-        totals, sources, *_ = data_lines(status_message(hub.engine, {}))
+        totals, sources, *_ = data_lines(status_message(hub.engine))
         assert "samples on lease" in totals
         assert "epoch" not in totals
         assert "(0.25 epochs), (unnamed)" in sources
@@ -116,7 +116,7 @@ async def test_a_branch_names_and_extends_data_without_repeating_it(tmp_path, ca
         trained += await draw(site, {"web": Source(length, was_unnamed=True, may_grow=True)}, 100)
         async with Site(hub, branch, "b") as later:
             assert set(trained).isdisjoint(await draw(later, {"web": length}))
-        assert [x.name for x in status_message(hub.engine, {}).data.sources] == ["web"]
+        assert [x.name for x in status_message(hub.engine).data.sources] == ["web"]
         trained += await draw(site, {"web": length}, 100)
     assert len(set(trained)) == 300
     assert (max(trained) >= 4000) == (length > 4000)
@@ -284,8 +284,8 @@ async def test_the_status_lists_the_sources_of_fixed_shards(tmp_path):
         batches = site.learner.batches(FleetBatchSampler(site.learner, {"web": 400}, 100))
         next(batches)
         descend(site.model, site.optimizer)
-        await until(lambda: status_message(hub.engine, {}).data.sources)
-        assert data_lines(status_message(hub.engine, {}))[0] == "sources: web 100.0% (0.25 epochs)"
+        await until(lambda: status_message(hub.engine).data.sources)
+        assert data_lines(status_message(hub.engine))[0] == "sources: web 100.0% (0.25 epochs)"
 
 
 @pytest.mark.integration

@@ -86,7 +86,7 @@ async def test_a_notice_is_bounded_and_only_about_its_sender():
         error = await refusal(as_(fleet, "learner/b").stub.Leave(request))
         assert error.reason is Reason.IDENTITY_MISMATCH
         await as_(fleet, "learner/a").stub.Leave(request)
-        (listed,) = fleet.engine.deps.warnings.to_messages()
+        (listed,) = fleet.engine.warnings.to_messages()
         assert [*map(len, listed.message.split("\n"))] == [1000, MAX_OUTPUT_CHARS]
         assert not fleet.engine.core.state.roster
 

@@ -68,7 +68,7 @@ def settings(**changes):
 
 
 def warnings_of(fleet):
-    found = fleet.engine.deps.warnings.to_messages()
+    found = fleet.engine.warnings.to_messages()
     return [(x.reason, x.resolved) for x in found if x.reason != "FRESH_STATE"]
 
 
@@ -149,7 +149,7 @@ async def test_a_rate_that_differs_is_reported_journaled_and_resolved(tmp_path):
         assert warnings_of(fleet) == []
         await train(a, b, to=30)
         assert warnings_of(fleet) == [("RATES_DIFFER", True)]
-        [warning] = fleet.engine.deps.warnings.to_messages()
+        [warning] = fleet.engine.warnings.to_messages()
         assert "b was 0.0001 and that of a 0.001" in warning.message
     lines = map(json.loads, (tmp_path / "a.jsonl").read_text().splitlines())
     rates = [x["learning_rate"] for x in lines if x["kind"] == "step"]
@@ -192,7 +192,7 @@ async def test_an_end_that_comes_too_soon_is_reported_once(total, to, expected):
             while a.learner.global_step < to:
                 await a.step()
                 await b.step()
-        found = fleet.engine.deps.warnings.to_messages()
+        found = fleet.engine.warnings.to_messages()
         assert [(x.reason, x.count) for x in found] == [(x, 1) for x in expected]
 
 

@@ -125,7 +125,7 @@ async def test_the_count_through_a_restart_a_branch_and_a_restore(tmp_path):
             assert script.learner.progress > 0.4
             await script.train_until(lambda: script.learner.finished)
             await until(script.learner.wait_synced)
-            status = status_message(main.engine, {})
+            status = status_message(main.engine)
             assert (script.learner.progress, script.learner.global_step) == (1, status.global_step)
             assert status.num_tokens >= status.total_tokens == 2 * after
 
@@ -134,7 +134,7 @@ async def test_the_count_through_a_restart_a_branch_and_a_restore(tmp_path):
     counts = []
     for path in (store, tmp_path / "branch"):
         async with running(path, 1, run) as replica:
-            counts.append(status_message(replica.engine, {}).num_tokens)
+            counts.append(status_message(replica.engine).num_tokens)
     assert before <= counts[0] == counts[1] < after
 
 

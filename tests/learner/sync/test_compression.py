@@ -21,7 +21,7 @@ def is_compressed(payload_bytes, num_elements):
 async def test_updates_are_compressed_only_on_a_slow_link(bytes_per_s, is_slow):
     async with serving(settings=make_settings(num_learners=1, codec_down=CODEC)) as fleet:
         (a,) = await fleet.seeded("a")
-        fleet.engine.rounds.codecs.observe("a", int(1000 * bytes_per_s), 1000.0)
+        fleet.engine.codecs.observe("a", int(1000 * bytes_per_s), 1000.0)
         await a.turn(np.ones(a.num_elements(1), dtype=np.float32))
         await fleet.committed_is(1)
         update = fleet.engine.updates.newest_update(1)

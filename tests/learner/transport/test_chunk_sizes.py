@@ -55,7 +55,7 @@ async def test_round_uses_the_chunks_of_its_link(codec, size, seconds, largest, 
         Learner(model, address=fleet.address, learner_id="a", connections=1) as learner,
     ):
         monkeypatch.setattr(Stager, "add", counted)
-        fleet.engine.rounds.codecs.observe("a", 10**10, seconds)
+        fleet.engine.codecs.observe("a", 10**10, seconds)
         for parameter in model:
             parameter.detach().add_(0.5)
         learner.step(num_tokens=1)

@@ -145,7 +145,7 @@ def _is_quiet(fleet: SimulatedFleet) -> bool:
     leader = fleet.leader()
     if leader is None or (engine := leader.engine) is None:
         return False
-    replicas = engine.deps.replicas
+    replicas = engine.replicas
     versions = dict(enumerate(engine.updates.versions()))
     return (
         (replicas is None or not replicas.core.lag)

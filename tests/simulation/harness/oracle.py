@@ -500,7 +500,7 @@ class Oracle:
     def on_event(self, engine: Engine, event: ev.Event) -> None:
         """Checks the state of a leader after its core has handled an event."""
         state = engine.core.state
-        now = engine.deps.clock()
+        now = engine.clock()
         self.sums.on_event(event.keys if isinstance(event, ev.SumStaged) else ())
         if isinstance(event, ev.StepReported):
             key = (state.term, event.learner_id, event.incarnation)
@@ -563,7 +563,7 @@ class Oracle:
         is_plain = may_skip and are_shards_apart
         self._is_plain[engine.core.state.term, global_step] = is_plain
         if is_plain:
-            has_warned = engine.deps.warnings.counts[Reason.FLATTENING_SKIPPED] > 0
+            has_warned = engine.warnings.counts[Reason.FLATTENING_SKIPPED] > 0
             assert has_warned, f"round {global_step} cannot be flattened, and there is no warning"
 
     def _check_damping(self, engine: Engine, global_step: int) -> None:
@@ -666,7 +666,7 @@ class Oracle:
             self._seeds.add(key)
             assert len(self._seeds) == 1 or not self.is_strict, f"two seeds: {self._seeds}"
         self.num_rounds_published += global_step > 0
-        now = engine.deps.clock()
+        now = engine.clock()
         if self._published_at is not None:
             self.longest_gap_s = max(self.longest_gap_s, now - self._published_at)
         self._published_at = now

@@ -272,7 +272,7 @@ class SimulatedSynchronizer(Machine):
         loop = self.loop
         oracle = self.environment.oracle
         store_id = self.identity.store_id
-        oracle.on_term_served(store_id, self.process_id, engine.deps.claim.term)
+        oracle.on_term_served(store_id, self.process_id, engine.claim.term)
         oracle.on_states_taken_over(store_id, engine.updates)
 
         def on_event(effects: list[fx.Effect], event: ev.Event, now: float) -> None:

@@ -71,7 +71,7 @@ class Bench:
         )  # fmt: skip
         settings = paper_settings(num_learners=3, num_fragments=4, sync_interval=4, **run)
         made = await assemble(settings, outside, max_staged_bytes=1 << 24)
-        self.engine, self.session = made.engine, made.engine.deps.tape
+        self.engine, self.session = made.engine, made.engine.tape
         board = Switchboard(leading=Leading(made.engine, made.joins))
         self.service = SynchronizerService(board)
         self.admin = AdminService(board)

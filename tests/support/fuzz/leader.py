@@ -238,7 +238,7 @@ class Leader:
         undrained = [x for x in state.roster if x.state is not LearnerState.DRAINED]
         return Look(
             protected=self._protected(),
-            claim=engine.claim(),
+            claim=engine.claim.to_proto(),
             seeded=state.seeded,
             live={x.learner_id for x in state.roster if x.live},
             holders={x.shard: x.learner_id for x in undrained},

@@ -30,13 +30,13 @@ from decoupled_diloco.v1 import shard_pb2 as pb
 from decoupled_diloco.v1 import synchronizer_pb2, types_pb2
 from decoupled_diloco.values.versions import DIGEST_BYTES, Version
 from learner_client.sync.push_messages import encode
-from synchronizer_server.fragments.commits import layout_description
 from synchronizer_server.node.shard import ShardProcess
 from synchronizer_server.settings import ServerSettings
 from synchronizer_server.shards.session import Shard
 from synchronizer_server.shards.store import ShardStore
 from synchronizer_server.shards.transfer import Outgoing
 from synchronizer_server.store.range_log import RangeLog
+from synchronizer_server.store.run_layout import layout_description
 from tests.simulation.harness.memory_volume import MemoryVolume
 from tests.support.fuzz.batches import Counts, FaultError
 from tests.support.fuzz.calls import HUNG, OK, exchange, path_of, patiently

@@ -172,8 +172,8 @@ class ScriptedFleet:
                 break
             await self.apply(Advance(seconds=1.0))
         engine.handle(ev.DrainStarted())
-        end = engine.deps.clock() + _DRAIN_S
-        await _until(lambda: engine.complete.is_set() or engine.deps.clock() > end)
+        end = engine.clock() + _DRAIN_S
+        await _until(lambda: engine.complete.is_set() or engine.clock() > end)
         for scripted in self.learners.values():
             scripted.step()
         await settle()

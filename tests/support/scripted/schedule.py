@@ -370,7 +370,7 @@ def collect(
         rounds=tuple(_round(x, x.fragment) for x in records if x.fragment is not None),
         participation=sum(x.num_contributions for x in ledgers) / num_live if num_live else 0.0,
         measured_h=sum(x.measured_h_sum for x in ledgers) / num_measured if num_measured else 0.0,
-        virtual_s=engine.deps.clock(),
+        virtual_s=engine.clock(),
     )
 
 

@@ -164,7 +164,7 @@ class LoopbackLeader:
         """Changes time limits that only the rest of a test is meant to meet."""
         assert self.settings.strategy != "auto", "the leader would work with a copy of the settings"
         for name, seconds in limits_s.items():
-            object.__setattr__(self.engine.deps.settings, name, seconds)
+            object.__setattr__(self.engine.settings, name, seconds)
 
     async def has_staged(self, learner_id: str, num_bytes: int) -> None:
         """Waits until the core knows the header of a learner's push, and this many of its bytes."""
@@ -215,7 +215,7 @@ class LoopbackLeader:
         await self._channel.close()
         await self._server.stop(0)
         self._close_runners()
-        self.engine.deps.journal.close()
+        self.engine.journal.close()
         self.store.close()
 
     def _close_runners(self) -> None:

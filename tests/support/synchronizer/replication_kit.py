@@ -33,7 +33,6 @@ from decoupled_diloco.v1 import replication_pb2_grpc as rpc
 from decoupled_diloco.values.versions import Version
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.election.authentication import Handshake, new_nonce
-from synchronizer_server.fragments.commits import Persisted, layout_description
 from synchronizer_server.replication.follower import Follower
 from synchronizer_server.replication.leader import ReplicationLeader
 from synchronizer_server.replication.messages import (
@@ -48,6 +47,8 @@ from synchronizer_server.rpc.refusals import Refusals
 from synchronizer_server.runner import ThreadRunner
 from synchronizer_server.service.switchboard import ReplicationService
 from synchronizer_server.store import DiskStore
+from synchronizer_server.store.cut import Persisted
+from synchronizer_server.store.run_layout import layout_description
 from tests.support.synchronizer.fake_learner import make_settings
 from tests.support.synchronizer.store_in_memory import StoreInMemory
 

@@ -27,7 +27,7 @@ def metrics_of(fleet: LoopbackLeader) -> Metrics:
     return Metrics(
         ProcessView(
             run_id="run",
-            status=lambda: status_message(fleet.engine, {}),
+            status=lambda: status_message(fleet.engine),
             engine=lambda: fleet.engine,
         )
     )

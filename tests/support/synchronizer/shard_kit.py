@@ -128,7 +128,7 @@ class Replica:
         return whole
 
     def waits(self):
-        waits = self.engine.core.waits(self.engine.deps.clock())
+        waits = self.engine.core.waits(self.engine.clock())
         return {x.reason: x.detail for x, _ in waits}
 
     async def serves(self):

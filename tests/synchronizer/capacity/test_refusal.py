@@ -125,7 +125,7 @@ async def test_learner_ends_with_the_refusal_and_the_run_can_still_begin(
         for number in list(replica.shards):
             await replica.stop_shard(number)
             replica.start_shard(number)
-            view = replica.engine.deps.shards.views[number]
+            view = replica.engine.shards.views[number]
             await until(lambda x=view: x.info.memory_limit_bytes == GB)
         async with training(replica) as fleet:
             await fleet.rounds(1)

@@ -91,12 +91,13 @@ async def test_a_pull_names_a_codec_and_its_push_is_measured(sent, reason, monke
 async def test_int2_is_chosen_only_for_a_measured_link():
     settings = make_settings(num_learners=1, codec_up="auto", codec_down="auto")
     async with serving(settings=settings) as fleet:
-        [learner], codecs = await fleet.seeded("a"), fleet.engine.rounds.codecs
+        [learner], codecs = await fleet.seeded("a"), fleet.engine.codecs
+        size = fleet.engine.merger.num_elements(0)
         await learner.step()
         await learner.expect("pull")
-        assert (codecs.up("a", 0), codecs.down(0)) == ("int4+zstd", "int4+zstd")
+        assert (codecs.up("a", size), codecs.down(size)) == ("int4+zstd", "int4+zstd")
         codecs.observe("a", 1, 1000.0)
-        assert (codecs.up("a", 0), codecs.down(0)) == ("int2", "int2")
+        assert (codecs.up("a", size), codecs.down(size)) == ("int2", "int2")
 
 
 @pytest.mark.asyncio

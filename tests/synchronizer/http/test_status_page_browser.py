@@ -147,7 +147,7 @@ async def test_many_metrics_leave_the_first_screen_to_the_health_of_the_run(
                 admin_pb2.RecordEvaluationRequest(term=1, global_step=step, values=values)
             )
         for i in range(12):
-            fleet.engine.deps.warnings.warn(Reason.FRESH_STATE, f"learner-{i}", "a remedy; " * 9)
+            fleet.engine.warnings.warn(Reason.FRESH_STATE, f"learner-{i}", "a remedy; " * 9)
         await tab.set_screen(1280, 900)
         await tab.open(viewer.page.url)
         await tab.until(shows("#evaluations", "Evaluation: loss"))
@@ -201,7 +201,7 @@ async def test_the_page_shows_warnings_and_does_not_overstate(tmp_path: Path, ta
             await round_of(fleet, a, b)
         await a.step(loss=9.0)
         b.hang_up()
-        fleet.engine.deps.warnings.warn(Reason.FRESH_STATE, "a", HOSTILE)
+        fleet.engine.warnings.warn(Reason.FRESH_STATE, "a", HOSTILE)
         await tab.open(viewer.page.url)
         await tab.until(shows("#warning-list", HOSTILE))
         await tab.until(shows("#signs [data-tone=bad]", "1 of 2 live"))
@@ -297,7 +297,7 @@ async def test_a_nan_is_a_gap_and_a_chart_answers_keys_and_taps(tmp_path: Path, 
     async with shown(tmp_path, **fleet_of(1)) as (fleet, viewer):
         (a,) = await fleet.seeded("a")
         await train_with(fleet, a, (3.0, 2.9, math.nan, 2.7, 2.6, math.nan))
-        fleet.engine.deps.warnings.warn_of_failure("b", f"exit code 1\nTraceback\n  {HOSTILE}")
+        fleet.engine.warnings.warn_of_failure("b", f"exit code 1\nTraceback\n  {HOSTILE}")
         await tab.set_screen(1280, 1200)
         await tab.open(viewer.page.url)
         await tab.until(shows("#loss-note", "not finite at global step 6"))

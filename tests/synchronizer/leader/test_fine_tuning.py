@@ -68,7 +68,7 @@ async def trained(store, model, sources=range(999), *, num_shards=1, **values):
     async with running(store, num_shards, run, snapshots=store.with_suffix(".snapshots")) as hub:
         hub.engine.core.state.claims_until = 0.0  # No earlier learner will return with leases.
         hub.share, hub.schedule_start = await asyncio.to_thread(train, hub, model, sources)
-        hub.is_fine_tuning = status_message(hub.engine, {}).is_fine_tuning
+        hub.is_fine_tuning = status_message(hub.engine).is_fine_tuning
         yield hub
 
 
@@ -113,7 +113,7 @@ async def test_a_run_keeps_its_first_verdict_on_the_hub_until_another_recipe_is_
     for lack, values in ((lacks[0], {}), (lacks[1], {}), (lacks[1], {"recipe": "fast"})):
         with mock.patch.object(FlatteningBudget, "find_lack", return_value=lack):
             async with trained(tmp_path / "run", make_model(), **values) as hub:
-                warnings = [x.message for x in hub.engine.deps.warnings.to_messages()]
+                warnings = [x.message for x in hub.engine.warnings.to_messages()]
                 flatten.reset_mock()
                 await asyncio.to_thread(train, hub, make_model(), range(999))
         found.append((not flatten.called, any("9 cores" in x for x in warnings)))
@@ -141,7 +141,7 @@ async def test_the_decision_outlasts_a_restart_and_a_restore_until_a_recipe_is_n
 async def test_a_pre_training_stays_one_once_its_weights_look_trained(tmp_path):
     async with trained(tmp_path / "run", make_model()) as hub:
         hub.engine.fine_tuning.observe(is_claimed=True)
-        assert not status_message(hub.engine, {}).is_fine_tuning
+        assert not status_message(hub.engine).is_fine_tuning
 
 
 @pytest.mark.parametrize(

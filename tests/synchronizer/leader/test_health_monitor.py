@@ -75,9 +75,7 @@ async def rejoin(fleet, learner):
 
 
 def metrics_of(fleet):
-    source = ProcessView(
-        status=lambda: status_message(fleet.engine, {}), engine=lambda: fleet.engine
-    )
+    source = ProcessView(status=lambda: status_message(fleet.engine), engine=lambda: fleet.engine)
     return Metrics(source).collect()()[0].decode()
 
 
@@ -139,7 +137,7 @@ async def test_opposed_learner_that_records_a_sum_stays_merged_and_may_restart_w
         await merge(fleet, {large: 2.4, small: 4 * 2.4}, 18, opposed=small)
         small = await rejoin(fleet, small)
         await merge(fleet, {large: 2.4, small: 16 * 2.4}, 26, opposed=small)
-        assert not fleet.engine.deps.warnings.counts[Reason.QUARANTINED]
+        assert not fleet.engine.warnings.counts[Reason.QUARANTINED]
 
 
 async def test_failed_trial_doubles_the_quarantine():
@@ -280,7 +278,7 @@ async def test_learner_with_only_forward_passes_is_named_and_not_stalled():
 async def test_warnings_are_bounded_in_length_number_and_journal():
     kinds = []
     async with serving(on_event=lambda kind, _: kinds.append(kind)) as fleet:
-        a, warnings = await fleet.learner("a"), fleet.engine.deps.warnings
+        a, warnings = await fleet.learner("a"), fleet.engine.warnings
         assert a.joined.accepts_warnings
         for _ in range(30):
             await a.send_report(warning=pb.LearnerWarning(reason="?", message="\x1b[2J\n" * 500))

@@ -11,10 +11,9 @@ from decoupled_diloco.kernels import this_platform
 from decoupled_diloco.layout import layout_in, strategies
 from decoupled_diloco.protocol import ours
 from decoupled_diloco.v1 import admin_pb2
-from synchronizer_server.fragments.commits import layout_description
 from synchronizer_server.replication.messages import check_settings, run_message
 from synchronizer_server.service.switchboard import ReplicationService
-from synchronizer_server.store.run_layout import layout_from
+from synchronizer_server.store.run_layout import layout_description, layout_from
 from synchronizer_server.tape.reader import Tape
 from synchronizer_server.tape.recording import TapeOptions
 from tests.support.synchronizer import replication_kit as kit

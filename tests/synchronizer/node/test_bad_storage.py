@@ -63,13 +63,13 @@ def flip(store, pattern):
 
 
 def warnings_of(fleet):
-    found = fleet.engine.deps.warnings.to_messages()
+    found = fleet.engine.warnings.to_messages()
     return [x for x in found if x.reason == Reason.STORE_CORRUPT]
 
 
 async def keep_buffers(fleet):
-    committer = fleet.engine.deps.committer
-    await committer.store_runner.submit(lambda: committer.store.keep_buffers(BUFFERS))
+    engine = fleet.engine
+    await engine.store_runner.submit(lambda: engine.store.keep_buffers(BUFFERS))
 
 
 @pytest.mark.parametrize("num_shards", KINDS)
@@ -155,7 +155,7 @@ async def test_a_damaged_snapshot_prunes_nothing_and_is_repeated(
 
 async def test_a_range_that_is_damaged_in_the_snapshot_keeps_it_incomplete(tmp_path):
     async with scripted(tmp_path, 2, RUN) as fleet:
-        store = fleet.engine.deps.committer.store
+        store = fleet.engine.store
         keep = store.snapshots.keep
         store.snapshots.keep = lambda *args: (flip(tmp_path, "snapshots/*/shard-1-*"), keep(*args))
         assert "is damaged" in (await fleet.snapshot()).failure

@@ -66,7 +66,7 @@ async def test_former_leader_keeps_the_rounds_that_a_promotion_discards(
         promoted(stale, num_shards, **with_peer()) as leader,
         running(fuller, num_shards, RUN, waits=False, **with_peer(leader.address)),
     ):
-        await until(lambda: leader.engine.deps.replicas.core.has_successor)
+        await until(lambda: leader.engine.replicas.core.has_successor)
     assert exported(fuller)[0] == 2
     assert exported(fuller / "snapshots/2.5")[0] == 5
     restore_store(fuller, RUN.run_id, None, "2.5")
@@ -128,7 +128,7 @@ async def test_standby_whose_snapshot_is_gone_copies_the_run_from_its_leader(tmp
     async with promoted(early, 2, **with_peer()) as replica:
         shutil.rmtree(tmp_path / "snapshots")
         async with running(late, 2, RUN, waits=False, **with_peer(replica.address)):
-            await until(lambda: replica.engine.deps.replicas.core.has_successor)
+            await until(lambda: replica.engine.replicas.core.has_successor)
         expected = [version.digest for version in replica.engine.updates.versions()]
     assert await resumed(late, 2, 0, RUN) == expected
 

@@ -15,7 +15,7 @@ from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.values.work import Work
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.records import RoundRecord
-from synchronizer_server.fragments.commits import Committer
+from synchronizer_server.leader.round_work import RoundWork
 from synchronizer_server.membership.base import MembershipState
 from synchronizer_server.store import DiskStore
 from synchronizer_server.store.envelope import encode_run
@@ -165,10 +165,10 @@ async def test_a_kill_between_persist_and_publish_loses_no_round(
     class KilledError(Exception):
         pass
 
-    def die(self: Committer, summary: object) -> None:
+    def die(*_: object) -> None:
         raise KilledError
 
-    monkeypatch.setattr(Committer, "publish", die)
+    monkeypatch.setattr(RoundWork, "publish", die)
     await a.step()
     await a.push(await a.expect("pull"))
     await until(first.engine.fatal.is_set)

@@ -111,7 +111,7 @@ async def test_silent_storage_is_checked_after_the_start(tmp_path, monkeypatch):
     run, url = settings_for(run_id=RUN), Url(f"file://{tmp_path}/snapshots")
     async with running(tmp_path / "second", 1, run, snapshots=url) as replica:
         answers.set()
-        await until(listed := replica.engine.deps.warnings.to_messages)
+        await until(listed := replica.engine.warnings.to_messages)
         assert mentions(listed()[0].message, "another run")
         assert replica.engine.snapshots.complete is None
 
@@ -126,7 +126,7 @@ async def test_a_snapshot_fails_with_a_warning_rather_than_replace_another_runs(
         training(replica) as fleet,
     ):
         store_a_run(tmp_path / "first", "first", num_rounds=1)
-        before, warnings = contents(folder), replica.engine.deps.warnings
+        before, warnings = contents(folder), replica.engine.warnings
         for _ in range(2):  # The second one runs after the removal of the first.
             assert mentions((await snapshot_of(fleet)).failure, "another run")
         assert contents(folder).items() >= before.items()
@@ -147,7 +147,7 @@ async def test_a_restore_is_remembered_and_done_once(tmp_path, snapshots):
             training(replica) as fleet,
         ):
             names = [(await snapshot_of(fleet)).complete for _ in range(count)]
-            return replica.server.node.assembled.joins.origin, *names
+            return replica.server.node.assembled.engine.origin, *names
 
     def restore_once(path):
         arguments = f"--store {path} --run-id {RUN} --snapshots {snapshots} --snapshot {good}"

@@ -6,9 +6,9 @@ import pytest
 
 from decoupled_diloco.protocol import PROTOCOL_VERSION
 from synchronizer_server.core.records import LearnerTable
-from synchronizer_server.fragments.commits import Persisted
 from synchronizer_server.replication.leader import Shipper
 from synchronizer_server.replication.outbox import Shipment
+from synchronizer_server.store.cut import Persisted
 from synchronizer_server.store.record_json import record_from_json
 from tests.support.synchronizer.inline_runner import InlineRunner
 from tests.support.synchronizer.replication_kit import Lineage, Standby, claim_of, leading

@@ -9,9 +9,9 @@ from hypothesis import strategies as st
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.v1 import replication_pb2 as pb
 from synchronizer_server.core.records import RoundRecord
-from synchronizer_server.fragments.commits import Persisted
 from synchronizer_server.replication.outbox import MAX_RECORDS, Outbox
 from synchronizer_server.store import DiskStore
+from synchronizer_server.store.cut import Persisted
 from tests.support.properties import examples
 from tests.support.synchronizer.replication_kit import (
     DESCRIPTION,

@@ -210,7 +210,7 @@ async def test_time_behind_other_tensor_work_is_not_the_learners() -> None:
         await a.step()
         pull = await a.expect("pull")
         is_free = threading.Event()
-        busy = fleet.engine.deps.tensors_runner.submit(is_free.wait)
+        busy = fleet.engine.tensors_runner.submit(is_free.wait)
         try:
             push = asyncio.ensure_future(a.push(pull))
             pending = fleet.engine.core.state.rounds[0].pending["a"]
@@ -278,7 +278,7 @@ async def test_decoding_a_dropped_push_does_not_affect_its_successor(
         await a.step()
         pull = await a.expect("pull")
         gate: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        submit = fleet.engine.deps.tensors_runner.submit
+        submit = fleet.engine.tensors_runner.submit
 
         def held(job: Callable[[], object]) -> Awaitable[object]:
             async def late() -> object:
@@ -287,7 +287,7 @@ async def test_decoding_a_dropped_push_does_not_affect_its_successor(
 
             return asyncio.ensure_future(late())
 
-        monkeypatch.setattr(fleet.engine.deps.tensors_runner, "submit_brief", held)
+        monkeypatch.setattr(fleet.engine.tensors_runner, "submit_brief", held)
         size = len(a.encode(vector_for(1, a.num_elements(1), 1)))
         first = asyncio.ensure_future(a.push(pull))
         await until(

@@ -238,7 +238,7 @@ async def test_recovery_outlasts_h_global_steps() -> None:
 async def test_a_recipient_gets_keep_alives_while_the_donor_copies() -> None:
     async with serving(**recovering()) as fleet:
         (a,) = await trained(fleet, "a")
-        object.__setattr__(fleet.engine.deps.settings, "heartbeat_interval_s", 0.01)
+        object.__setattr__(fleet.engine.settings, "heartbeat_interval_s", 0.01)
         x = await fleet.learner("x")
         call = fleet.stub.Recover(iter([hello(x)]))
         asked = await a.expect("donate")

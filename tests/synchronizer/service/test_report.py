@@ -146,7 +146,7 @@ async def test_heartbeats_alone_keep_a_learner_live() -> None:
         a, b = await fleet.learner("a"), await fleet.learner("b")
         learner = fleet.engine.core.state.roster.find("a")
         fleet.skip(fleet.settings.heartbeat_timeout_s / 2)
-        sent_at = fleet.engine.deps.clock()
+        sent_at = fleet.engine.clock()
         await a.send_report(heartbeat=pb.Heartbeat())
         await until(lambda: learner.last_seen_at >= sent_at)
         fleet.skip(fleet.settings.heartbeat_timeout_s / 2)

@@ -257,7 +257,7 @@ async def test_snapshots_come_unasked_if_they_fit_and_only_requested_ones_stay(m
         await returns(a, cut)
         await over(fleet)
         is_due = True
-        await until(lambda: fleet.engine.deps.warnings.counts[Reason.SNAPSHOT_FAILED])
+        await until(lambda: fleet.engine.warnings.counts[Reason.SNAPSHOT_FAILED])
         assert not fleet.engine.core.snapshots.wanted
         num_fitting = 1
         for _ in range(2):

@@ -74,7 +74,7 @@ async def test_roles_hold_at_a_shard_under_tls(tmp_path):
         await replica.restart_shard(1, advertise=f"127.0.0.1:{free_ports(0)[0]}")
         async with training(replica, learners) as fleet:
             await fleet.rounds(2)
-        reached, hidden = replica.engine.deps.shards.views
+        reached, hidden = replica.engine.shards.views
         assert (reached.num_relayed, hidden.num_relayed > 0) == (0, True)
         forged = pb.PushHeader(kind=pb.PUSH_KIND_RANGE, learner_id="learner-1")
         async with open_channel(replica.addresses[0], "test", learners[0]) as channel:

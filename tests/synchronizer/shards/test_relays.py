@@ -62,7 +62,7 @@ async def test_learners_that_cannot_reach_a_shard_still_take_part(tmp_path):
         async with training(replica) as fleet:
             await fleet.rounds(2)
             assert fleet.digests() == published
-        reached, hidden = replica.engine.deps.shards.views
+        reached, hidden = replica.engine.shards.views
         assert (reached.num_relayed, hidden.num_relayed) == (0, NUM_FRAGMENTS + 2 * 2)
 
 
@@ -101,7 +101,7 @@ async def test_a_seed_that_overtakes_the_layout_is_not_relayed(tmp_path, monkeyp
     monkeypatch.setattr(Session, "wait_for_run", waiting)
     async with running(tmp_path, 2) as replica, training(replica) as fleet:
         await fleet.rounds(1)
-        assert [x.num_relayed for x in replica.engine.deps.shards.views] == [0, 0]
+        assert [x.num_relayed for x in replica.engine.shards.views] == [0, 0]
 
 
 async def test_export_from_the_leader_equals_the_learners_model(tmp_path):

@@ -66,7 +66,7 @@ async def test_learners_get_the_same_bits_from_one_two_and_four_shards(tmp_path,
                 seed = fleet.digests()
                 await fleet.rounds(2 * NUM_FRAGMENTS)
                 found[num_shards] = fleet.digests()
-            views = replica.engine.deps.shards.views if num_shards > 1 else []
+            views = replica.engine.shards.views if num_shards > 1 else []
             assert all(x.num_rounds >= 2 and not x.num_relayed for x in views)
     assert found[1] == found[2] == found[4]
     assert not set(seed) & set(found[1])

@@ -21,7 +21,7 @@ def _any_pace_suffices(monkeypatch):
 
 
 def warnings_of(fleet):
-    listed = fleet.engine.deps.warnings.to_messages()
+    listed = fleet.engine.warnings.to_messages()
     return " ".join(x.message for x in listed if x.subject == "hub" and not x.resolved)
 
 

@@ -79,7 +79,7 @@ async def test_ranges_are_striped_both_ways_and_keep_their_bits(tmp_path):
         await fleet.round()
         assert fleet.digests() == expected
         assert await fetched_digest(fleet) == expected[1]
-        for view in fleet.engine.deps.shards.views:
+        for view in fleet.engine.shards.views:
             for way in Way:
                 carried = [link.ways[way].num_bytes for link in links[view.address]]
                 assert sum(count > STRIPE_CHUNK_BYTES for count in carried) > 1
@@ -127,7 +127,7 @@ async def test_ranges_through_the_leader_are_striped_if_it_offers_that(
             async with contextlib.aclosing(leader), contextlib.aclosing(fleet.routes):
                 await fleet.round()
                 assert await fetched_digest(fleet) == fleet.digests()[1]
-            assert [x.num_relayed for x in fleet.engine.deps.shards.views] == [2, 2]
+            assert [x.num_relayed for x in fleet.engine.shards.views] == [2, 2]
         for way in Way:
             used = [x for x in links if x.ways[way].num_bytes > STRIPE_CHUNK_BYTES]
             assert len(used) == (3 if is_offered else 1)

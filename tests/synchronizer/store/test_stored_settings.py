@@ -14,10 +14,10 @@ from decoupled_diloco.values.data_sources import DataSource
 from synchronizer_server import cli
 from synchronizer_server.core.data.records import DataRecord, SourceRecord
 from synchronizer_server.core.synchronizer import SynchronizerCore
-from synchronizer_server.fragments.commits import layout_description
 from synchronizer_server.server import Server
 from synchronizer_server.settings import ServerSettings
 from synchronizer_server.store.disk import DiskStore
+from synchronizer_server.store.run_layout import layout_description
 from synchronizer_server.store.stored_settings import (
     STORED,
     check_settings,

@@ -26,7 +26,7 @@ async def test_the_record_is_set_aside_with_a_warning_and_the_tape_replays(tmp_p
         running(tmp_path / "store", 1, run, journal=journal, tape="full") as replica,
         asyncio.timeout(120),
     ):
-        warnings = replica.engine.deps.warnings
+        warnings = replica.engine.warnings
         while not warnings.counts[Reason.DATA_SET_ASIDE]:
             with contextlib.suppress(UnicodeError):
                 async with replica.learner(model := make_model(), "a") as learner:

@@ -10,7 +10,7 @@ from decoupled_diloco.settings import RunSettings
 from learner_client.transport import run_info
 from learner_client.transport.leaders import LeaderSearch
 from synchronizer_server.core.health.writes import describe_hang
-from synchronizer_server.leader.health.verdict import leader_write_limit_s
+from synchronizer_server.leader.status import leader_write_limit_s
 from synchronizer_server.stats.timings import INTERVAL_S
 from tests.simulation.harness.fleet import SimulatedFleet
 from tests.simulation.harness.lasting.cases import Case, Fault, Harm, Party
@@ -141,7 +141,7 @@ def _watch_store(machine: Machine) -> None:
         return
     late_at = machine.scheduler.now + INTERVAL_S
     limit_s = leader_write_limit_s(engine)
-    engine.deps.store_hang = lambda: describe_hang(
+    engine.store_hang = lambda: describe_hang(
         (machine.scheduler.now - late_at) * machine.disk_hangs, limit_s
     )
 
