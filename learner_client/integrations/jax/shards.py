@@ -14,7 +14,6 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import numpy.typing as npt
-from jax.sharding import SingleDeviceSharding
 
 from decoupled_diloco.kernels import Floats
 from learner_client.model.boxes import Box, index_within, intersection, shape_of, whole_box
@@ -149,9 +148,11 @@ def _drop_mesh(data: jax.Array, device: jax.Device) -> jax.Array:
 
     On a mesh of one device, only some shards name the mesh, and each kind would be compiled anew.
     """
-    if isinstance(data.sharding, SingleDeviceSharding):
+    if jax.sharding.is_single_device_sharding(data.sharding):
         return data
-    sharding = SingleDeviceSharding(device, memory_kind=data.sharding.memory_kind)
+    sharding = jax.sharding.make_single_device_sharding(
+        device, memory_kind=data.sharding.memory_kind
+    )
     return jax.make_array_from_single_device_arrays(data.shape, sharding, [data])
 
 
