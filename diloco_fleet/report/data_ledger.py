@@ -22,10 +22,12 @@ class DataLedger:
         leased: samples that were leased, each once per pass.
         merged: samples merged into the model.
         open: samples that were on lease, or waited for a new holder, at the last round.
+        spare: the same in a run that has spent its budget. These were leased in advance, and
+            nothing waits for them any longer.
         returned: samples given back because their learner died or left, or its work was
             discarded. At most these were trained more than once.
         twice: samples merged twice.
-        skipped: samples that were leased and are neither merged nor open.
+        skipped: samples that were leased and are neither merged, open nor spare.
         unlisted: samples merged in rounds whose line was lost with its process.
         set_aside: (epoch, start, stop) of the samples that were given up because scripts fail on
             them. They do not count as merged. Those of named sources do, and only the warning
@@ -40,6 +42,7 @@ class DataLedger:
     twice: int
     skipped: int
     unlisted: int
+    spare: int = 0
     set_aside: tuple[tuple[int, int, int], ...] = ()
 
 

@@ -397,7 +397,7 @@ def compute_report(
         given_up=_given_up(metrics),
         step_overhead=_step_overhead(metrics),
         tokens_per_second=num_stepped / stepping.window_s if stepping else None,
-        data=add_named_sources(compute_ledger(entry.data for entry in rounds), metrics),
+        data=_ledger(metrics, rounds, settings.get("run", {}), outcome),
         settings=settings,
         sample=sample,
         problems=(*(str(x) for x in warnings if x.is_problem), *metrics.problems),
@@ -407,6 +407,17 @@ def compute_report(
         sites=site_figures(metrics),
         sources=compute_source_figures(metrics),
     )
+
+
+def _ledger(
+    metrics: RunMetrics, rounds: Sequence[RoundBlock], run: Mapping[str, Any], outcome: str
+) -> DataLedger | None:
+    ledger = add_named_sources(compute_ledger(entry.data for entry in rounds), metrics)
+    # Learners hold their reserves until a budget is spent, but a run of passes must end with none.
+    has_budget = run.get("total_tokens") or run.get("total_global_steps")
+    if ledger and has_budget and outcome == "complete":
+        return dataclasses.replace(ledger, open=0, spare=ledger.open)
+    return ledger
 
 
 def _work_fields(

@@ -76,9 +76,9 @@ _DEFINITIONS: Final = f"""\
 - **work**: the shares of the same account, without the tokens that are awaiting a round.
 - **tokens per second**: the tokens in the learners' journals over the training time.
 - **data** (where it is leased): a sample is merged once it has reached a fragment and can reach no
-  further one; open samples were on lease, or waited for a new holder, when the run ended. Samples
-  are given back if their learner died or left, or if its work was discarded. That includes its
-  untrained reserve.
+  further one; open samples were on lease, or waited for a new holder, when the run stopped. Once
+  a budget is spent, the learners' reserves are not needed, and nothing is open. Samples are given
+  back if their learner died or left, or if its work was discarded. That includes its reserve.
 - **restarts**: processes that were started again.
 
 Every figure covers the whole run. In a long run, all but the newest lines of each journal are
@@ -243,8 +243,9 @@ def _ledger(data: DataLedger) -> str:
         else ""
     )
     aside = f"{count_samples(data.set_aside):,} set aside, " if data.set_aside else ""
+    spare = f"{data.spare:,} not needed, " if data.spare else ""
     return (
-        f"{data.leased:,} samples leased: {data.merged:,} merged{passes}{lost}, {aside}"
+        f"{data.leased:,} samples leased: {data.merged:,} merged{passes}{lost}, {aside}{spare}"
         f"{data.open:,} open; {data.twice:,} merged twice, {data.skipped:,} skipped; "
         f"{data.returned:,} given back"
     )

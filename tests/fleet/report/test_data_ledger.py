@@ -10,7 +10,7 @@ from diloco_fleet.report.data_ledger import DataLedger, compute_ledger
 from diloco_fleet.report.figures import compute_report
 from diloco_fleet.report.records import parse_metrics
 from diloco_fleet.report.text import summary_lines
-from tests.support.fleet.journals import report_from
+from tests.support.fleet.journals import committed, metrics_of, report_from
 
 
 def line(merged: int, *ranges: tuple[int, int, int], **changes: int) -> RoundData:
@@ -94,3 +94,21 @@ def test_the_ledger_includes_named_sources_and_their_faults_of_any_term():
         passes=None, leased=115, merged=84, open=31, returned=9, twice=3, skipped=5, unlisted=0
     )
     assert "84 merged, 31 open; 3 merged twice, 5 skipped" in "\n".join(summary_lines(report))
+
+
+@pytest.mark.parametrize(
+    ("run", "outcome", "num_open"),
+    [
+        ({"total_tokens": 40}, "complete", 0),
+        ({"total_global_steps": 1}, "complete", 0),
+        ({"total_tokens": 80}, "drained", 11),
+        ({"total_tokens": 0, "epochs": 1}, "complete", 11),
+    ],
+)
+def test_leased_samples_stay_open_until_a_budget_is_spent(run, outcome, num_open):
+    totals = {"length": 20, "issued": 15, "merged": 4, "leased": 9, "free": 2, "returned": 2}
+    round_ = committed(1.0, 1, "0", "0", data=totals | {"ranges": [[0, 0, 4]]})
+    metrics = metrics_of(synchronizer=[round_])
+    settings = {"run": run}
+    report = compute_report(metrics, run_id="r", num_learners=1, settings=settings, outcome=outcome)
+    assert (report.data.open, report.data.spare) == (num_open, 11 - num_open)

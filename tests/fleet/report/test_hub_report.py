@@ -220,3 +220,23 @@ async def test_a_run_of_passes_ends_with_nothing_open_and_nothing_awaited(monkey
         assert await outcome(fleet) == "complete"
         await fleet.engine.curves.flush(60)
     assert "is complete at global step" in diloco("status", "store").output
+
+
+async def test_the_reserve_of_a_run_that_has_spent_its_tokens_is_not_open():
+    model = learner_kit.make_model()
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+
+    def script(address):
+        with Learner(model, optimizer, tokens_per_step=8, address=address, learner_id="a") as own:
+            for _ in own.batches(torch.utils.data.DataLoader(range(100_000))):
+                learner_kit.descend(model, optimizer)
+
+    settings = learner_kit.make_settings(num_learners=1, total_tokens=400, data_mode="leases")
+    async with serving(settings=settings, store=DiskStore(Path("store"), "run")) as fleet:
+        await asyncio.to_thread(script, fleet.address)
+        await until(lambda: b'"complete"' in fleet.store.read_curves().chronicle)
+        text, report = await report_of("store")
+    data = report["data"]
+    assert (data["open"], data["skipped"]) == (0, 0)
+    assert data["spare"] == data["leased"] - data["merged"] > 0
+    assert f"{data['spare']:,} not needed, 0 open" in text
