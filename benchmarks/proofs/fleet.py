@@ -24,7 +24,8 @@ import click
 import torch
 
 from benchmarks.harness.process import start_run
-from diloco_fleet.report.records import Mark, Round, RunMetrics, parse_metrics, read_metrics
+from decoupled_diloco.telemetry.records import Mark, Round
+from diloco_fleet.report.records import RunMetrics, parse_metrics, read_metrics
 from diloco_fleet.run_files import SYNCHRONIZER, RunFiles, read_fleet
 
 HERE = Path(__file__).parent

@@ -32,10 +32,11 @@ from decoupled_diloco.recipes import FAST
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage.curve_files import decode_curves
 from decoupled_diloco.storage.store_format import CURVES_FILE
+from decoupled_diloco.telemetry.records import Evaluation
 from decoupled_diloco.values.curves import Curve
 from diloco_fleet.local.supervisor import Phase
 from diloco_fleet.report.figures import Report, compute_report
-from diloco_fleet.report.records import Evaluation, read_metrics
+from diloco_fleet.report.records import read_metrics
 from diloco_fleet.report.text import markdown_table
 from diloco_fleet.run_files import RunFiles, read_fleet
 from synchronizer_server.store.paths import StorePaths

@@ -31,6 +31,7 @@ import click
 import torch
 
 from decoupled_diloco.errors import EXIT_TERMINATED
+from decoupled_diloco.telemetry.records import Evaluation
 from diloco_fleet.chaos.judge import Verdict
 from diloco_fleet.chaos.process.injector import ProcessInjector
 from diloco_fleet.chaos.result import Result, write_result
@@ -38,7 +39,7 @@ from diloco_fleet.chaos.runner import Interruption, Runtime, run_scenario
 from diloco_fleet.chaos.scenario import Fault, FaultKind, FleetShape, Hypothesis, Scenario
 from diloco_fleet.chaos.schedule import draw_schedule
 from diloco_fleet.chaos.timeline import write_timeline
-from diloco_fleet.report.records import Evaluation, RunMetrics
+from diloco_fleet.report.records import RunMetrics
 
 HERE = Path(__file__).parent
 LOSS_SHARE = 0.02

@@ -5,9 +5,10 @@ import math
 import pytest
 
 from benchmarks.proofs.storm import excess, is_within, loss_at, loss_by_tokens, scenario
+from decoupled_diloco.telemetry.records import Evaluation, Round, Step
 from diloco_fleet.chaos.process.own_fleet import resolve_shape
 from diloco_fleet.chaos.schedule import draw_schedule
-from diloco_fleet.report.records import Evaluation, Round, RunMetrics, Step
+from diloco_fleet.report.records import RunMetrics
 
 
 def step(time: float) -> Step:

@@ -1,7 +1,5 @@
 """``diloco doctor``: checks whether this machine can join a fleet."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import importlib.util

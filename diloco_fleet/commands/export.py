@@ -1,7 +1,5 @@
 """``diloco export``: writes a run's published model as safetensors."""
 
-from __future__ import annotations
-
 import logging
 import re
 import tempfile

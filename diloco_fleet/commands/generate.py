@@ -9,7 +9,6 @@ from decoupled_diloco import presence
 from decoupled_diloco.config.flags import INTEGER
 from decoupled_diloco.errors import Reason, UsageError
 from diloco_fleet.local.settings import stored_fleet
-from diloco_fleet.report.writing import sample_text
 from diloco_fleet.run_files import RUNS_FOLDER, RunFiles, find_run, folder_of
 
 
@@ -18,7 +17,7 @@ from diloco_fleet.run_files import RUNS_FOLDER, RunFiles, find_run, folder_of
 @click.option("--run-dir", help="the same as RUN")
 @click.option("--model", type=click.Path(path_type=Path), help="folder of an exported model")
 @click.option("--prompt", default="The ", help="beginning of the text")
-@click.option("--tokens", "num_tokens", type=INTEGER, default=200, help="tokens to generate")
+@click.option("--tokens", "max_new_tokens", type=INTEGER, default=200, help="tokens to generate")
 @click.option(
     "--temperature",
     type=float,
@@ -52,4 +51,6 @@ def command(
                 f"{files.root} trained your own script's model, which only that script can run; "
                 "`diloco export` writes its weights",
             )
+    from learner_client.train.generate import sample_text  # Torch takes seconds to import.
+
     click.echo(sample_text(model, prompt, **sampling))

@@ -26,6 +26,7 @@ from decoupled_diloco.recipes import recipe_of_branch
 from decoupled_diloco.security.credentials import PLAINTEXT
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.telemetry.logs import LOG_FORMATS
+from decoupled_diloco.telemetry.records import Round
 from decoupled_diloco.values.endings import LOOP_ADVICE, RunProgress
 from decoupled_diloco.values.urls import Url, path_or_url
 from diloco_fleet.admin.snapshots import FinalSnapshot
@@ -73,7 +74,7 @@ from diloco_fleet.local.supervisor import (
 )
 from diloco_fleet.local.user_command import describe_command, directory_on_resume
 from diloco_fleet.report.completion import describe_completion, is_complete
-from diloco_fleet.report.records import Round, last_outcome, last_round
+from diloco_fleet.report.records import last_outcome, last_round
 from diloco_fleet.report.text import summary_lines
 from diloco_fleet.report.writing import make_report
 from diloco_fleet.run_files import (

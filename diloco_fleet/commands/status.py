@@ -2,8 +2,10 @@
 
 import dataclasses
 import json
+import shlex
 import time
 from collections.abc import Mapping
+from datetime import datetime
 from pathlib import Path
 
 import click
@@ -22,6 +24,7 @@ from diloco_fleet.admin.target import (
     open_target,
 )
 from diloco_fleet.report.completion import find_stop
+from diloco_fleet.report.text import describe_outcome
 from diloco_fleet.run_files import FleetFile, RunFiles, is_running, read_fleet
 from diloco_fleet.view.director import Director
 from diloco_fleet.view.live import process_states, process_table, render
@@ -58,8 +61,13 @@ def command(as_json: bool, watch: bool, **flags: object) -> int:
             raise
         if stop.outcome == "unknown" and error.reason is Reason.UNAVAILABLE:
             click.echo(printable(error.message), err=True)
-    values = {"status": None, "synchronizers": (), "stopped": dataclasses.asdict(stop)}
-    click.echo(json.dumps(values, indent=2) if as_json else printable(stop.describe(place)))
+    values = {"status": None, "synchronizers": (), "stopped": stop._asdict()}
+    name = shlex.quote(str(place))
+    line = (
+        f"{name} {describe_outcome(stop.outcome)} at global step {stop.global_step:,}, stored "
+        f"on {datetime.fromtimestamp(stop.time):%Y-%m-%d at %H:%M}; see `diloco report {name}`"
+    )
+    click.echo(json.dumps(values, indent=2) if as_json else printable(line))
     return Reason.UNAVAILABLE.handling.exit_code
 
 

@@ -1,7 +1,5 @@
 """Runs all checks in order, passing earlier results to later checks."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Sets the losses and settings of several runs side by side."""
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_right
 from collections import defaultdict

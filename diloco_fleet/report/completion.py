@@ -2,9 +2,7 @@
 
 import shlex
 from collections.abc import Sequence
-from dataclasses import dataclass
-from datetime import datetime
-from pathlib import Path
+from typing import NamedTuple
 
 from decoupled_diloco import presence
 from decoupled_diloco.files import storage_errors
@@ -12,15 +10,12 @@ from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage.records import list_records
 from decoupled_diloco.storage.store_format import STORES_OF_A_RUN, group_name
 from diloco_fleet.local.settings import stored_fleet
-from diloco_fleet.report.curves import curve_files, read_curves
-from diloco_fleet.report.evidence import from_hub
+from diloco_fleet.report.evidence import curve_files, from_hub, read_curves
 from diloco_fleet.report.records import last_outcome, last_round, tokens_at_completion
-from diloco_fleet.report.text import describe_outcome
 from diloco_fleet.run_files import RunFiles
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Stop:
+class Stop(NamedTuple):
     """Where a run stands whose synchronizers do not answer.
 
     Attributes:
@@ -32,14 +27,6 @@ class Stop:
     outcome: str
     global_step: int
     time: float
-
-    def describe(self, folder: Path) -> str:
-        """Returns a line that says so, and what to do next."""
-        name = shlex.quote(str(folder))
-        return (
-            f"{name} {describe_outcome(self.outcome)} at global step {self.global_step:,}, stored "
-            f"on {datetime.fromtimestamp(self.time):%Y-%m-%d at %H:%M}; see `diloco report {name}`"
-        )
 
 
 def find_stop(files: RunFiles) -> Stop | None:

@@ -4,11 +4,12 @@ The line of each round lists the merged ranges of the default source. Named sour
 for that, so the leader checks their ranges itself, and journals the sums with its account.
 """
 
-from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections import Counter
+from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
 from decoupled_diloco.telemetry.records import RoundData
+from decoupled_diloco.values.data_sources import BY_CONTENTS
 from diloco_fleet.report.records import RunMetrics
 
 
@@ -78,10 +79,6 @@ class _NamedSums:
     returned: int
     twice: int
 
-    @property
-    def skipped(self) -> int:
-        return abs(self.issued - (self.merged - self.twice) - self.open)
-
 
 def add_named_sources(ledger: DataLedger | None, metrics: RunMetrics) -> DataLedger | None:
     """Adds them to the default source's ledger. A fault counts in whichever term it occurred."""
@@ -89,6 +86,7 @@ def add_named_sources(ledger: DataLedger | None, metrics: RunMetrics) -> DataLed
     if ledger is None or not by_term:
         return ledger
     last = by_term[-1]
+    skipped = max(abs(x.issued - (x.merged - x.twice) - x.open) for x in by_term)
     return replace(
         ledger,
         passes=None,
@@ -97,7 +95,7 @@ def add_named_sources(ledger: DataLedger | None, metrics: RunMetrics) -> DataLed
         open=ledger.open + last.open,
         returned=ledger.returned + last.returned,
         twice=ledger.twice + sum(x.twice for x in by_term),
-        skipped=ledger.skipped + max(x.skipped for x in by_term),
+        skipped=ledger.skipped + skipped,
     )
 
 
@@ -106,15 +104,24 @@ def count_samples(ranges: Iterable[tuple[int, int, int]]) -> int:
     return sum(stop - start for _, start, stop in ranges)
 
 
-def _count_twice(ranges: Sequence[tuple[int, int, int]]) -> int:
+def _count_twice(ranges: Iterable[tuple[int, int, int]]) -> int:
     """Counts the samples in more than one range, once per extra range."""
-    by_epoch: dict[int, list[tuple[int, int]]] = defaultdict(list)
-    for epoch, start, stop in ranges:
-        by_epoch[epoch].append((start, stop))
     num_twice = 0
-    for found in by_epoch.values():
-        covered_to = 0
-        for start, stop in sorted(found):
-            num_twice += max(min(stop, covered_to) - start, 0)
-            covered_to = max(covered_to, stop)
+    covered_to = Counter[int]()
+    for epoch, start, stop in sorted(ranges):
+        num_twice += max(min(stop, covered_to[epoch]) - start, 0)
+        covered_to[epoch] = max(covered_to[epoch], stop)
     return num_twice
+
+
+def is_stream(name: str, *, has_length: bool) -> bool:
+    """Whether a source is a loader's stream, which is leased and counted in batches."""
+    return name.startswith(BY_CONTENTS) and not has_length
+
+
+def source_label(name: str, *, has_length: bool) -> str:
+    """Names a source for people. A script's own loader has only the digest of its samples."""
+    if not name.startswith(BY_CONTENTS):
+        return name or "(unnamed)"
+    digest = name.removeprefix(BY_CONTENTS)[:8]
+    return f"dataset {digest}" if has_length else f"stream {digest} (batches)"

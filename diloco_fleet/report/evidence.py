@@ -2,7 +2,7 @@
 
 import dataclasses
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from itertools import accumulate
 from pathlib import Path
@@ -11,12 +11,14 @@ from typing import Any, Final
 from decoupled_diloco import presence
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.storage.chronicle import Activity, Chronicle
+from decoupled_diloco.storage.curve_files import read_curve_files
+from decoupled_diloco.storage.store_format import CURVES_FILE, group_name
 from decoupled_diloco.telemetry.blocks import StepBlock
+from decoupled_diloco.telemetry.records import Mark
 from decoupled_diloco.telemetry.summary import Summary
 from decoupled_diloco.values.curves import Curves
 from diloco_fleet.local.settings import COMMAND_ONLY, TRAINER_ONLY, Resolved, resolve_resumed
-from diloco_fleet.report.curves import curve_files, read_curves
-from diloco_fleet.report.records import Mark, RunMetrics, read_metrics
+from diloco_fleet.report.records import RunMetrics, read_metrics
 from diloco_fleet.run_files import FLEET, SYNCHRONIZER, RunFiles
 from synchronizer_server.store.stored_settings import trainer_values
 
@@ -172,3 +174,23 @@ def _as_journals(chronicle: Chronicle) -> RunMetrics:
 def _summary_of(own: Activity) -> Summary:
     steps = StepBlock(num_tokens=own.num_tokens, global_step=own.global_step)
     return Summary(steps=[steps], stepping=own.stepping, bridged_s=own.bridged_s)
+
+
+def curve_files(folder: Path) -> list[Path]:
+    """Returns the files of curves in a snapshot, a store, or the stores of a run directory."""
+    within = f"{group_name(0)}/{CURVES_FILE}"
+    return [path for x in (CURVES_FILE, within, f"store*/{within}") for path in folder.glob(x)]
+
+
+def read_curves(paths: Iterable[Path]) -> Curves:
+    """Returns the newest of the stores' curves; empty ones without any.
+
+    Raises:
+        DilocoError: STORE_CORRUPT, STORE_TOO_NEW or STORAGE_FAILED.
+    """
+
+    def progress(curves: Curves) -> tuple[int, ...]:
+        every = (curves.training, *curves.evaluations.values())
+        return curves.term, sum(curve[-1].global_step for curve in every if curve)
+
+    return max(map(read_curve_files, paths), key=progress, default=Curves())

@@ -7,16 +7,15 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import accumulate, pairwise
-from typing import Any
+from typing import Any, NamedTuple
 
 from decoupled_diloco.telemetry.blocks import RoundBlock, StepBlock
-from decoupled_diloco.telemetry.records import SiteTotals
+from decoupled_diloco.telemetry.records import Evaluation, SiteTotals
 from decoupled_diloco.telemetry.stepping import Interval, clip, length, stepping_intervals, union
 from decoupled_diloco.telemetry.waits import Waits, WaitTime
 from decoupled_diloco.values.curves import Curve, Point
 from decoupled_diloco.values.data_sources import ENDLESS
 from decoupled_diloco.values.work import Work
-from diloco_fleet.report.crashes import Crash, find_crashes
 from diloco_fleet.report.data_ledger import DataLedger, add_named_sources, compute_ledger
 from diloco_fleet.report.lineage import (
     LeaderChange,
@@ -25,14 +24,12 @@ from diloco_fleet.report.lineage import (
     leader_changes,
     leaderships,
 )
-from diloco_fleet.report.records import Evaluation, RunMetrics
-from diloco_fleet.report.run_warnings import RunWarning, run_warnings
+from diloco_fleet.report.records import RunMetrics
+from diloco_fleet.report.run_warnings import Crash, RunWarning, find_crashes, run_warnings
 from diloco_fleet.run_files import EVALUATOR, FLEET, is_synchronizer
 
-# What each site's link has carried during a run.
 
-
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True)
 class SiteFigures:
     """One site over all terms.
 
@@ -62,22 +59,12 @@ def site_figures(metrics: RunMetrics) -> tuple[SiteFigures, ...]:
         for name, totals in last.sites.items():
             terms[name].append(totals)
     return tuple(
-        SiteFigures(
-            name=name,
-            learners=tuple(sorted(learners[name])),
-            sums=sum(x.num_sums for x in own),
-            bytes_up=sum(x.bytes_up for x in own),
-            bytes_down=sum(x.bytes_down for x in own),
-        )
+        SiteFigures(name, tuple(sorted(learners[name])), *map(sum, zip(*own, strict=True)))
         for name, own in sorted(terms.items())
     )
 
 
-# Goodput and uptime of a run, from the step records of its learners (paper section 3.3).
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Stepping:
+class Stepping(NamedTuple):
     """How much of the time was spent on inner steps.
 
     Attributes:
@@ -92,7 +79,7 @@ class Stepping:
 
 
 def measure_stepping(metrics: RunMetrics, num_learners: int) -> Stepping | None:
-    """Computes goodput and uptime of ``num_learners`` planned learners.
+    """Computes goodput and uptime of ``num_learners`` planned learners (paper section 3.3).
 
     The window runs from the start of the fleet's first inner step to the last committed round. A
     resumed run has one window per session, and the time between sessions does not count.
@@ -113,12 +100,8 @@ def measure_stepping(metrics: RunMetrics, num_learners: int) -> Stepping | None:
         covered_s += length(union([period for periods in inside for period in periods]))
     if window_s <= 0.0:
         return None
-    stepping_s = max(stepping_s, 0.0)
-    return Stepping(
-        window_s=window_s,
-        goodput=stepping_s / (num_learners * window_s),
-        uptime=covered_s / window_s,
-    )
+    goodput = max(stepping_s, 0.0) / (num_learners * window_s)
+    return Stepping(window_s, goodput, covered_s / window_s)
 
 
 def _intervals(metrics: RunMetrics, learner: str) -> list[Interval]:
@@ -142,7 +125,7 @@ def training_windows(metrics: RunMetrics) -> list[Interval]:
     return windows
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True)
 class WorkShares:
     """Trained tokens, and the shares of their fates, which add up to 1; see `Work`."""
 
@@ -152,25 +135,13 @@ class WorkShares:
     discarded: float
 
 
-def _token_counts(account: Mapping[str, Work], num_fragments: int) -> Work:
-    """Returns the fleet's tokens, each fate as a mean over the fragments."""
-    trained, *fates = _total(account)
-    # Rounding the running sums keeps the fates from adding up to more than was trained.
-    bounds = [round(x / num_fragments) for x in accumulate(fates, initial=0)]
-    return Work(trained, *(stop - start for start, stop in pairwise(bounds)))
-
-
 def _total(account: Mapping[str, Work]) -> Work:
     return Work(*map(sum, zip(*account.values(), strict=True)))
 
 
 def _shares(work: Work) -> WorkShares:
-    return WorkShares(
-        tokens=work.trained,
-        merged=work.merged / work.settled,
-        overwritten=work.overwritten / work.settled,
-        discarded=work.discarded / work.settled,
-    )
+    trained, *fates = work
+    return WorkShares(trained, *(x / work.settled for x in fates))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -241,8 +212,8 @@ class Report:
         rounds: committed rounds on the final lineage, also one whose leader died between
             persisting it and writing its line.
         rounds_lost: see ``lineage.count_lost_rounds``.
-        goodput: see ``goodput.measure_stepping``.
-        uptime: see ``goodput.measure_stepping``.
+        goodput: see `measure_stepping`.
+        uptime: see `measure_stepping`.
         window_s: length of the window of goodput and uptime, seconds.
         participation: contributors over live learners, both summed over the rounds; a contributor
             that died before the round was merged counts as live.
@@ -272,7 +243,7 @@ class Report:
         export_command: writes the model of a run that has no evaluator; empty for other runs.
         newest_loss: the last point of the hub's curve of the training loss, as the status shows it.
         evaluations: the curves of a user's evaluator, by title.
-        crashes: see ``crashes.find_crashes``.
+        crashes: see `find_crashes`.
         first_step: the global step before which only the curves are known.
         has_journals: False if the figures come from the hub's chronicle.
         given_up: processes that failed and were not started again.
@@ -363,29 +334,32 @@ def compute_report(
     sample: str = "",
 ) -> Report:
     """Computes every figure from the journals, for a planned fleet of ``num_learners``."""
-    stepping = measure_stepping(metrics, num_learners)
+    window_s, goodput, uptime = measure_stepping(metrics, num_learners) or (None, None, None)
     rounds = final_blocks(metrics.round_blocks, leaderships(metrics))
+    contributions = _totals(x.contributions for x in rounds)
+    num_live = sum(x.num_live for x in rounds)
     bytes_up = sum(block.bytes_up for block in metrics.term_totals)
     bytes_down = sum(block.bytes_down for block in metrics.term_totals)
     num_stepped = sum(x.num_tokens for x in _steps(metrics))
-    layout = _layout(metrics)
+    num_parameters, num_fragments = _layout(metrics)
+    num_synced = num_fragments and num_parameters / num_fragments * num_live
     restarts = count_restarts(metrics)
     warnings = run_warnings(metrics)
     return Report(
         run_id=run_id,
         outcome=outcome,
         **_evaluation_fields(metrics.evaluations),
-        **_work_fields(metrics, rounds, num_stepped, max(layout[1], 1)),
+        **_work_fields(metrics, rounds, num_stepped, max(num_fragments, 1)),
         rounds=rounds[-1].global_step if rounds else 0,
         rounds_lost=count_lost_rounds(metrics),
-        goodput=stepping.goodput if stepping else None,
-        uptime=stepping.uptime if stepping else None,
-        window_s=stepping.window_s if stepping else None,
-        participation=_participation(rounds),
-        measured_h=_measured_h(rounds),
+        goodput=goodput,
+        uptime=uptime,
+        window_s=window_s,
+        participation=_ratio(sum(contributions.values()), num_live),
+        measured_h=_ratio(sum(x.h_sum for x in rounds), sum(x.h_count for x in rounds)),
         contributors_histogram=_totals(x.by_contributors for x in rounds),
-        contributions=_totals(x.contributions for x in rounds),
-        bytes_per_parameter_per_sync=_bytes_per_parameter(bytes_up + bytes_down, rounds, layout),
+        contributions=contributions,
+        bytes_per_parameter_per_sync=_ratio(bytes_up + bytes_down, num_synced),
         bytes_up=bytes_up,
         bytes_down=bytes_down,
         leader_changes=leader_changes(metrics),
@@ -396,13 +370,13 @@ def compute_report(
         crashes=find_crashes(metrics),
         given_up=_given_up(metrics),
         step_overhead=_step_overhead(metrics),
-        tokens_per_second=num_stepped / stepping.window_s if stepping else None,
+        tokens_per_second=_ratio(num_stepped, window_s),
         data=_ledger(metrics, rounds, settings.get("run", {}), outcome),
         settings=settings,
         sample=sample,
         problems=(*(str(x) for x in warnings if x.is_problem), *metrics.problems),
         warnings=warnings,
-        num_fragments=layout[1] if layout[0] else None,
+        num_fragments=num_fragments if num_parameters else None,
         has_learning_rates=any(x.rates for x in _steps(metrics)),
         sites=site_figures(metrics),
         sources=compute_source_figures(metrics),
@@ -429,7 +403,11 @@ def _work_fields(
             account |= newest
     settled = {name: work for name, work in sorted(account.items()) if work.settled}
     if account:
-        tokens = _token_counts(account, num_fragments)
+        # Each fate is a mean over the fragments. Rounding their running sums keeps them from
+        # adding up to more than was trained.
+        trained, *fates = _total(account)
+        bounds = [round(x / num_fragments) for x in accumulate(fates, initial=0)]
+        tokens = Work(trained, *(stop - start for start, stop in pairwise(bounds)))
     else:  # The journals of early releases have none.
         tokens = Work(num_stepped, round(sum(entry.tokens for entry in rounds) / num_fragments))
     return {
@@ -485,13 +463,9 @@ def count_restarts(metrics: RunMetrics) -> dict[str, int]:
     """
     if metrics.marks.get(FLEET):
         marks = metrics.marks_of(FLEET, "restart")
-        return _totals(Counter({str(x.values.get("process")): x.count}) for x in marks)
-    num_starts = {
-        process: len(metrics.marks_of(process, "start"))
-        for process in metrics.marks
-        if process != EVALUATOR
-    }
-    return {process: count - 1 for process, count in sorted(num_starts.items()) if count > 1}
+        return _totals({str(x.values.get("process")): x.count} for x in marks)
+    processes = metrics.marks.keys() - {EVALUATOR}
+    return _totals({x: len(metrics.marks_of(x, "start")[1:])} for x in processes)
 
 
 def wait_times(metrics: RunMetrics) -> tuple[WaitTime, ...]:
@@ -538,8 +512,7 @@ def percentile(values: Sequence[float] | Counter[float], share: float) -> float:
 
 def _layout(metrics: RunMetrics) -> tuple[int, int]:
     """Returns the parameter and fragment counts; without a record, 0 and the fragments seen."""
-    marks = metrics.marks_of(FLEET, "layout")
-    if marks:
+    if marks := metrics.marks_of(FLEET, "layout"):
         values = marks[-1].values
         return int(values["num_parameters"]), int(values["num_fragments"])
     earlier = (fragment for x in metrics.summaries.values() for fragment in x.fragments)
@@ -558,28 +531,12 @@ def _evaluation_fields(evaluations: Sequence[Evaluation]) -> dict[str, Any]:
     }
 
 
-def _participation(rounds: Sequence[RoundBlock]) -> float | None:
-    num_live = sum(x.num_live for x in rounds)
-    return sum(x.contributions.total() for x in rounds) / num_live if num_live else None
+def _ratio(dividend: float, divisor: float | None) -> float | None:
+    return dividend / divisor if divisor else None
 
 
-def _measured_h(rounds: Sequence[RoundBlock]) -> float | None:
-    count = sum(x.h_count for x in rounds)
-    return sum(x.h_sum for x in rounds) / count if count else None
-
-
-def _totals(counters: Iterable[Counter[Any]]) -> dict[str, int]:
+def _totals(counters: Iterable[Mapping[Any, int]]) -> dict[str, int]:
     totals: Counter[Any] = Counter()
     for counter in counters:
         totals.update(counter)
     return {str(key): count for key, count in sorted(totals.items()) if count}
-
-
-def _bytes_per_parameter(
-    num_bytes: int, rounds: Sequence[RoundBlock], layout: tuple[int, int]
-) -> float | None:
-    num_parameters, num_fragments = layout
-    num_live = sum(x.num_live for x in rounds)
-    if not (num_parameters and num_fragments and num_live):
-        return None
-    return num_bytes / (num_parameters / num_fragments * num_live)

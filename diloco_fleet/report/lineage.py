@@ -13,9 +13,9 @@ from dataclasses import asdict, dataclass
 import msgspec
 
 from decoupled_diloco.telemetry.blocks import RoundBlock
-from decoupled_diloco.telemetry.records import Applied
+from decoupled_diloco.telemetry.records import Applied, Round, Step
 from diloco_fleet.compat.journals import digests_conflict
-from diloco_fleet.report.records import Round, RunMetrics, Step
+from diloco_fleet.report.records import RunMetrics
 from diloco_fleet.run_files import FLEET, is_synchronizer
 
 

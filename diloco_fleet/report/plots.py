@@ -1,7 +1,6 @@
-"""Plots a run's losses, restarts and learning rates against the global step."""
+"""Plots a run's losses, restarts, learning rates and curves against the global step."""
 
-from __future__ import annotations
-
+import json
 import math
 import statistics
 from collections import deque
@@ -11,17 +10,23 @@ from itertools import accumulate, groupby
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from decoupled_diloco.files import write_atomically
+from decoupled_diloco.files import write_atomically, write_file
+from decoupled_diloco.storage.curve_files import rows_of
 from decoupled_diloco.telemetry.blocks import StepBlock, condensed
 from decoupled_diloco.telemetry.stepping import GAP_FACTOR
 from decoupled_diloco.text import printable
-from decoupled_diloco.values.curves import Curve
+from decoupled_diloco.values.curves import Curve, Curves, rank_name
 from diloco_fleet.report.records import RunMetrics
 from diloco_fleet.run_files import FLEET
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
     from matplotlib.figure import Figure
+
+PLOT: Final = "curves.png"
+
+
+_MAX_PLOTTED: Final = 12
 
 _MAX_POINTS: Final = 2000
 _MAX_NAMED: Final = 10
@@ -45,8 +50,7 @@ def draw_learning_rates(metrics: RunMetrics, title: str) -> Figure:
             axes.plot(*zip(*points, strict=True), label=name, linewidth=1, alpha=0.8)
     axes.set(xlabel="global step", ylabel="inner learning rate", title=plot_text(title))
     axes.set_ylim(bottom=0.0)
-    axes.grid(visible=True, alpha=0.3)
-    _add_legend(axes)
+    _add_grid_and_legend(axes)
     return figure
 
 
@@ -54,7 +58,8 @@ def _legend_entry(metrics: RunMetrics, learner: str) -> str | None:
     return plot_text(learner) if len(metrics.step_blocks) <= _MAX_NAMED else None
 
 
-def _add_legend(axes: Axes) -> None:
+def _add_grid_and_legend(axes: Axes) -> None:
+    axes.grid(visible=True, alpha=0.3)
     if axes.get_legend_handles_labels()[0]:
         axes.legend(loc="upper right", fontsize="small")
 
@@ -122,21 +127,14 @@ def draw_losses(metrics: RunMetrics, title: str, gaps: Curve = ()) -> Figure:
         axes.plot(*zip(*points, strict=True), label=name, linewidth=1.0, alpha=0.8)
     mark_gaps(axes, gaps)
     if evaluations:
-        axes.plot(
-            [entry.global_step for entry in evaluations],
-            [entry.loss for entry in evaluations],
-            "ko-",
-            label="held-out",
-            linewidth=1.5,
-            markersize=4,
-        )
+        held_out = zip(*((x.global_step, x.loss) for x in evaluations), strict=True)
+        axes.plot(*held_out, "ko-", label="held-out", linewidth=1.5, markersize=4)
         label = "loss (nats per token)"
     else:
         label = "training loss" if has_losses else "inner steps (no loss was reported)"
     axes.set(ylabel=label, title=plot_text(title))
     rows.set_xlabel("global step")
-    axes.grid(visible=True, alpha=0.3)
-    _add_legend(axes)
+    _add_grid_and_legend(axes)
     return figure
 
 
@@ -210,3 +208,35 @@ def _process_run_curve(
             points.append((float(step.global_step), loss_sum / num_losses))
             num_unplotted = 0
     return points
+
+
+def named(curves: Curves) -> dict[str, Curve]:
+    """Returns every curve by its title, the losses first."""
+    names = sorted(curves.evaluations, key=rank_name)
+    titled = {f"evaluation {name}": curves.evaluations[name] for name in names}
+    return ({"training loss": curves.training} if curves.training else {}) | titled
+
+
+def write_curves(curves: Curves, folder: Path) -> None:
+    """Writes ``curves.png`` with the first curves, and ``curve_points.json`` with all.
+
+    Raises:
+        DilocoError: DISK_FULL or STORAGE_FAILED.
+    """
+    titled = named(curves)
+    points = {title: rows_of(curve) for title, curve in titled.items()}
+    write_file(folder / "curve_points.json", json.dumps(points, ensure_ascii=False) + "\n")
+    plotted = list(titled.items())[:_MAX_PLOTTED]
+    num_columns = min(len(plotted), 2)
+    num_rows = math.ceil(len(plotted) / num_columns)
+    figure = new_figure(9, 3.2 * num_rows)
+    if len(plotted) < len(titled):
+        figure.suptitle(f"{len(plotted)} of {len(titled)} curves; curve_points.json has all")
+    for number, (title, curve) in enumerate(plotted, 1):
+        axes = figure.add_subplot(num_rows, num_columns, number)
+        values = plotted_values(curve)
+        axes.plot([x.global_step for x in curve], values, marker="." if len(curve) < 64 else "")
+        mark_gaps(axes, curve)
+        axes.set(title=plot_text(title), xlabel="global step")
+        axes.grid(visible=True, alpha=0.3)
+    save_figure(figure, folder / PLOT)

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cached_property
-from itertools import batched
+from itertools import batched, chain
 from pathlib import Path
 from typing import Final
 
@@ -29,21 +29,6 @@ from decoupled_diloco.telemetry.segments import end_of, read_range, split_name
 from decoupled_diloco.telemetry.summary import BATCH_LINES, Summary, open_journal
 from decoupled_diloco.values.curves import Curve
 from diloco_fleet.run_files import FLEET, is_synchronizer
-
-__all__ = [
-    "Evaluation",
-    "Mark",
-    "Round",
-    "RunMetrics",
-    "Step",
-    "last_outcome",
-    "last_round",
-    "last_step",
-    "parse_metrics",
-    "read_metrics",
-    "tokens_at_completion",
-]
-
 
 _SUFFIX: Final = ".jsonl"
 _TAIL_BYTES: Final = 4096
@@ -78,10 +63,10 @@ class RunMetrics:
         """Returns the marks of one kind that a process left."""
         return tuple(mark for mark in self.marks.get(process, ()) if mark.kind == kind)
 
-    def hub_marks(self, kind: str) -> list[Mark]:
-        """Returns the marks of one kind that any synchronizer left."""
+    def hub_marks(self, *kinds: str) -> list[Mark]:
+        """Returns the marks of these kinds that any synchronizer left."""
         names = filter(is_synchronizer, self.marks)
-        return [mark for name in names for mark in self.marks_of(name, kind)]
+        return [mark for name in names for mark in self.marks[name] if mark.kind in kinds]
 
     def accounts[T](self, part: str, kind: type[T]) -> list[T]:
         """Returns a part of the leaders' accounts: its last readable value in each term."""
@@ -151,9 +136,14 @@ def read_journal(path: Path, max_lines: int) -> RunMetrics:
 
 
 def _read(path: Path, process: str, max_lines: int | None) -> tuple[Summary, Records]:
-    with storage_errors(path, "reading"), open_journal(path) as (summary, all_lines):
-        lines = all_lines if max_lines is None else _newest(all_lines, max_lines, summary)
-        return summary, parse_lines(lines, process, summary.num_starts)
+    """Parses at least the last ``max_lines`` lines, and folds the others into the summary."""
+    with storage_errors(path, "reading"), open_journal(path) as (summary, lines):
+        kept: deque[tuple[Line, ...]] = deque()
+        for batch in batched(lines, BATCH_LINES, strict=False):
+            kept.append(batch)
+            if max_lines is not None and len(kept) > max_lines // BATCH_LINES + 2:
+                summary.add(kept.popleft())
+        return summary, parse_lines(chain.from_iterable(kept), process, summary.num_starts)
 
 
 def parse_metrics(texts: Mapping[str, str]) -> RunMetrics:
@@ -187,8 +177,7 @@ def last_round(folder: Path) -> Round | None:
 def tokens_at_completion(folder: Path) -> int:
     """Returns the tokens with which a leader completed the run; 0 if a round has followed."""
     tails = _synchronizer_tails(folder)
-    ends = [x for marks in tails.marks.values() for x in marks if x.kind == "complete"]
-    end = max(ends, key=lambda x: x.time, default=None)
+    end = max(tails.hub_marks("complete"), key=lambda x: x.time, default=None)
     if end is None or any(x.time > end.time for x in tails.rounds):
         return 0
     num_tokens = end.values.get("num_tokens")
@@ -196,10 +185,8 @@ def tokens_at_completion(folder: Path) -> int:
 
 
 def _synchronizer_tails(folder: Path) -> RunMetrics:
-    names = filter(is_synchronizer, _processes(folder))
-    return parse_metrics(
-        {name: _tail(folder / f"{name}{_SUFFIX}", _SYNCHRONIZER_TAIL_BYTES) for name in names}
-    )
+    paths = {x: folder / f"{x}{_SUFFIX}" for x in _processes(folder) if is_synchronizer(x)}
+    return parse_metrics({x: _tail(path, _SYNCHRONIZER_TAIL_BYTES) for x, path in paths.items()})
 
 
 def last_outcome(folder: Path) -> str | None:
@@ -221,16 +208,6 @@ def _tail(path: Path, num_bytes: int = _TAIL_BYTES) -> str:
     end = end_of(path)
     text = read_range(path, end - num_bytes, end).decode("utf-8", errors="replace")
     return text.partition("\n")[2] if end > num_bytes else text
-
-
-def _newest(lines: Iterable[Line], count: int, summary: Summary) -> list[Line]:
-    """Returns at least the last ``count`` lines, and folds the others into the summary."""
-    kept: deque[tuple[Line, ...]] = deque()
-    for batch in batched(lines, BATCH_LINES, strict=False):
-        kept.append(batch)
-        if len(kept) > count // BATCH_LINES + 2:
-            summary.add(kept.popleft())
-    return [line for batch in kept for line in batch]
 
 
 def _combine(journals: Mapping[str, tuple[Summary, Records]]) -> RunMetrics:

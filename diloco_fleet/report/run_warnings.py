@@ -1,13 +1,17 @@
-"""The warnings of a run: those of every leader, and spikes of the held-out loss after a fault."""
+"""What went wrong in a run: its leaders' warnings, loss spikes after a fault, and crashes."""
 
 import itertools
+from collections import Counter
 from collections.abc import Iterator
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Final
 
 from decoupled_diloco.errors import Reason
-from diloco_fleet.report.records import Mark, RunMetrics
-from diloco_fleet.run_files import is_synchronizer
+from decoupled_diloco.processes import describe_exit
+from decoupled_diloco.telemetry.records import Mark
+from diloco_fleet.local.supervisor import CLEAN_STOP_CODES
+from diloco_fleet.report.records import RunMetrics
+from diloco_fleet.run_files import FLEET
 
 _MIN_RISE: Final = 0.15
 _MIN_RISE_SHARE: Final = 0.1
@@ -22,7 +26,7 @@ _PASSING: Final = (
 )
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True)
 class RunWarning:
     """One warning.
 
@@ -54,36 +58,24 @@ class RunWarning:
 
 def run_warnings(metrics: RunMetrics) -> tuple[RunWarning, ...]:
     """Returns the warnings of all terms in the order of their times."""
-    marks = [x for name, own in metrics.marks.items() if is_synchronizer(name) for x in own]
-    marks.sort(key=lambda x: x.time)
+    marks = sorted(metrics.hub_marks("warning", "warning_resolved", "fault"), key=lambda x: x.time)
     found = [*_journaled(marks), *_held_out_spikes(metrics, marks)]
     return tuple(sorted(found, key=lambda x: x.time))
 
 
 def _journaled(marks: list[Mark]) -> list[RunWarning]:
-    found: list[RunWarning] = []
-    unresolved: dict[tuple[str, str], list[int]] = {}
-    for mark in marks:
-        values = mark.values
-        reason = str(values.get("reason"))
-        subject = str(values.get("subject"))
-        if mark.kind == "warning":
-            unresolved.setdefault((reason, subject), []).append(len(found))
-            step = values.get("global_step", 0)
-            message = str(values.get("message"))
-            found.append(
-                RunWarning(
-                    time=mark.time,
-                    global_step=step,
-                    reason=reason,
-                    subject=subject,
-                    message=message,
-                )
-            )
-        elif mark.kind == "warning_resolved":
-            for index in unresolved.pop((reason, subject), ()):
-                found[index] = replace(found[index], resolved=True)
-    return found
+    """Goes backwards, because a warning is resolved by any later mark that says so."""
+    found = []
+    resolved = set()
+    for mark in reversed(marks):
+        about = str(mark.values.get("reason")), str(mark.values.get("subject"))
+        if mark.kind == "warning_resolved":
+            resolved.add(about)
+        elif mark.kind == "warning":
+            step = mark.values.get("global_step", 0)
+            message = str(mark.values.get("message"))
+            found.append(RunWarning(mark.time, step, *about, message, about in resolved))
+    return found[::-1]
 
 
 def _held_out_spikes(metrics: RunMetrics, marks: list[Mark]) -> Iterator[RunWarning]:
@@ -110,3 +102,47 @@ def _held_out_spikes(metrics: RunMetrics, marks: list[Mark]) -> Iterator[RunWarn
                 + " and ".join(faults[-_MAX_NAMED_FAULTS:]),
                 resolved=evaluations[-1].loss <= before.loss,
             )
+
+
+@dataclass(frozen=True, slots=True)
+class Crash:
+    """The ends of one process that had one cause.
+
+    Attributes:
+        process: its name.
+        cause: the signal, the exit code and the error, as far as they are known.
+        count: how often it happened.
+        global_step: when it last happened.
+    """
+
+    process: str
+    cause: str
+    count: int
+    global_step: int
+
+    def __str__(self) -> str:
+        times = "" if self.count == 1 else f" {self.count:,} times, last"
+        return f"{self.process} went down{times} at global step {self.global_step:,}: {self.cause}"
+
+
+def find_crashes(metrics: RunMetrics) -> tuple[Crash, ...]:
+    """Returns the crashes, the most frequent first."""
+    counts = Counter[tuple[str, str]]()
+    steps = {}
+    for mark in metrics.marks_of(FLEET, "exit"):
+        if cause := _cause(mark):
+            about = str(mark.values.get("process")), cause
+            counts[about] += mark.count
+            steps[about] = mark.values.get("global_step", metrics.global_step_at(mark.time))
+    return tuple(Crash(*about, count, steps[about]) for about, count in counts.most_common())
+
+
+def _cause(mark: Mark) -> str:
+    """Empty for an end that was clean, or that the supervisor brought about."""
+    values = mark.values
+    code = values.get("exit_code")
+    if not isinstance(code, int):
+        return str(values.get("cause", ""))
+    if code in CLEAN_STOP_CODES or values.get("state") not in ("waiting", "failed"):
+        return ""
+    return f"{describe_exit(code)}{values.get('detail', '')}"

@@ -14,11 +14,11 @@ from decoupled_diloco.files import write_file
 from decoupled_diloco.telemetry.stepping import GAP_FACTOR
 from decoupled_diloco.telemetry.summary import MAX_GAPS
 from decoupled_diloco.text import printable
-from diloco_fleet.report.curves import PLOT, curve_figures, describe_ends, describe_point
-from diloco_fleet.report.data_ledger import DataLedger, count_samples
+from decoupled_diloco.values.curves import Curve, Point
+from diloco_fleet.report.data_ledger import DataLedger, count_samples, is_stream, source_label
 from diloco_fleet.report.figures import Report, SiteFigures
 from diloco_fleet.report.markdown import escaped, inline_code
-from diloco_fleet.report.source_names import is_stream, source_label
+from diloco_fleet.report.plots import PLOT
 
 _MAX_PROBLEMS_IN_TERMINAL: Final = 5
 _MAX_CRASHES: Final = 5
@@ -123,25 +123,19 @@ def markdown(report: Report) -> str:
     """Returns the content of ``report.md``."""
     verdict, *reasons = judge_run(report)
     figures = [(escaped(name), escaped(value)) for name, value in _figures(report)]
+    sample = (f"    {printable(line.expandtabs())}\n" for line in report.sample.splitlines())
     parts = [
         f"# Run {escaped(report.run_id)}\n\n**{verdict}**\n",
-        "".join(f"- {escaped(reason)}\n" for reason in reasons),
+        _bullets(reasons),
         f"Outcome: {escaped(report.outcome)}.\n",
-        _problems(report),
-        "## Figures\n",
-        markdown_table(("figure", "value"), figures),
+        _section("Problems", _bullets(report.problems), may_fold=False),
+        _section("Figures", markdown_table(("figure", "value"), figures), may_fold=False),
         f"![Curves]({PLOT})\n" if report.has_curves else "",
         "![Losses](loss.png)\n" if report.has_journals else "",
         "![Learning rates](learning_rate.png)\n" if report.has_learning_rates else "",
-        _crashes(report),
-        _contributions(report),
-        _work(report),
-        _sites(report),
-        _waits(report),
-        _leadership(report),
-        _sample(report),
-        _all_evaluations(report),
-        _sources(report),
+        *_tables_of_the_fleet(report),
+        _section("A sample of the model's text", "".join(sample), may_fold=False),
+        *_tables_of_the_training(report),
         _section("How the figures are computed", _DEFINITIONS),
         _settings(report),
     ]
@@ -160,59 +154,78 @@ def summary_lines(report: Report) -> list[str]:
     return [printable(line) for line in (verdict, *(f"  {x}" for x in reasons), *rows)]
 
 
-def _figures(report: Report) -> list[tuple[str, str]]:
-    overhead = report.step_overhead
-    accuracy = report.evaluation_accuracy
-    newest = report.newest_loss
-    of_curves = [
-        *_losses(report),
-        *([("newest training loss", describe_point(newest))] if newest else []),
-        *_first_evaluations(report),
-    ]
+def _figures(report: Report) -> Iterator[tuple[str, str]]:
+    """Yields the name and the value of each figure that applies to the run."""
+    yield from _losses(report)
     if report.has_only_curves:
-        return of_curves
-    return [
-        *of_curves,
-        *([] if accuracy is None else [("evaluation accuracy", _share(accuracy))]),
-        *_tokens(report),
-        ("tokens per second", _number(report.tokens_per_second)),
-        ("rounds", f"{report.rounds:,}"),
-        ("rounds lost", f"{report.rounds_lost:,}"),
-        ("goodput", _share(report.goodput, " of the learners' time was spent in steps")),
-        ("uptime", _share(report.uptime)),
-        ("training time", _number(report.window_s, "s")),
-        ("participation", _share(report.participation)),
-        ("measured H", _measured_h(report)),
-        ("bytes per parameter per sync", _number(report.bytes_per_parameter_per_sync)),
-        *(("site", _link(x)) for x in report.sites),
-        ("merging waited", _waited(report)),
-        ("leader changes", _changes(report)),
-        *([("starts of the fleet", str(report.fleet_starts))] if report.fleet_starts > 1 else []),
-        ("restarts", f"{report.restarts}{_by_process(report.restarts_by_process)}"),
-        *([("failed, not restarted", ", ".join(report.given_up))] if report.given_up else []),
-        (
-            "step overhead",
-            "-"
-            if overhead is None
-            else f"median {overhead.median_s * 1e3:.2f} ms, p99 {overhead.p99_s * 1e3:.2f} ms, "
-            f"{overhead.share:.2%} of the loop; a longer step lowers that share",
-        ),
-        *_data(report),
-        *([("export the model", report.export_command)] if report.export_command else []),
-    ]
+        return
+    if report.evaluation_accuracy is not None:
+        yield "evaluation accuracy", _share(report.evaluation_accuracy)
+    yield from _tokens(report)
+    yield "tokens per second", _number(report.tokens_per_second)
+    yield "rounds", f"{report.rounds:,}"
+    yield "rounds lost", f"{report.rounds_lost:,}"
+    yield "goodput", _share(report.goodput, " of the learners' time was spent in steps")
+    yield "uptime", _share(report.uptime)
+    yield "training time", _number(report.window_s, "s")
+    yield "participation", _share(report.participation)
+    planned = report.settings.get("run", {}).get("sync_interval")
+    unit = f"inner steps, for H = {planned}" if planned else "inner steps"
+    yield "measured H", _number(report.measured_h, unit)
+    yield "bytes per parameter per sync", _number(report.bytes_per_parameter_per_sync)
+    for site in report.sites:
+        up, down = _traffic(site)
+        yield "site", f"{site.name}: up {up}, down {down}, {site.sums:,} sums"
+    waits = (
+        f"{_number(round(x.total_s, 1), 's')} for {_AWAITED.get(x.reason, x.reason)}"
+        for x in report.waits
+    )
+    yield "merging waited", ", ".join(waits) or "-"
+    times = [x.without_merging_s for x in report.leader_changes if x.without_merging_s is not None]
+    longest = f" (at most {max(times):.1f} s without merging)" if times else ""
+    yield "leader changes", f"{len(report.leader_changes)}{longest}"
+    if report.fleet_starts > 1:
+        yield "starts of the fleet", str(report.fleet_starts)
+    restarted = ", ".join(f"{name} {count}" for name, count in report.restarts_by_process.items())
+    yield "restarts", f"{report.restarts} ({restarted})" if restarted else str(report.restarts)
+    if report.given_up:
+        yield "failed, not restarted", ", ".join(report.given_up)
+    overhead = "-"
+    if (own := report.step_overhead) is not None:
+        overhead = (
+            f"median {own.median_s * 1e3:.2f} ms, p99 {own.p99_s * 1e3:.2f} ms, "
+            f"{own.share:.2%} of the loop; a longer step lowers that share"
+        )
+    yield "step overhead", overhead
+    yield from _data(report)
+    if report.export_command:
+        yield "export the model", report.export_command
 
 
-def _losses(report: Report) -> list[tuple[str, str]]:
+def _losses(report: Report) -> Iterator[tuple[str, str]]:
     if not report.export_command:
-        return [
-            ("evaluation loss before", _number(report.evaluation_loss_before, "nats per token")),
-            ("evaluation loss after", _number(report.evaluation_loss_after, "nats per token")),
-        ]
-    first = report.training_loss_first
-    last = report.training_loss_last
-    if first is None:
-        return [("training loss", "not reported; call learner.record_loss(loss)")]
-    return [("training loss", f"{_number(first)} at the start, {_number(last)} at the end")]
+        yield "evaluation loss before", _number(report.evaluation_loss_before, "nats per token")
+        yield "evaluation loss after", _number(report.evaluation_loss_after, "nats per token")
+    elif report.training_loss_first is None:
+        yield "training loss", "not reported; call learner.record_loss(loss)"
+    else:
+        first, last = map(_number, (report.training_loss_first, report.training_loss_last))
+        yield "training loss", f"{first} at the start, {last} at the end"
+    if report.newest_loss:
+        yield "newest training loss", _describe_point(report.newest_loss)
+    # A copy's token count is older than the run's totals, and would seem to contradict them.
+    rows = [(title, _describe_ends(curve)) for title, curve in report.evaluations.items()]
+    yield from rows[:_MAX_EVALUATIONS]
+    if num_more := len(rows[_MAX_EVALUATIONS:]):
+        yield "more evaluations", f"{num_more} in the report"
+
+
+def _describe_point(point: Point) -> str:
+    return f"{point.value:.5g} at global step {point.global_step:,}"
+
+
+def _describe_ends(curve: Curve) -> str:
+    return f"{_describe_point(curve[0])}, {curve[-1].value:.5g} at {curve[-1].global_step:,}"
 
 
 def _data(report: Report) -> list[tuple[str, str]]:
@@ -262,11 +275,6 @@ def _share(value: float | None, meaning: str = "") -> str:
     return "-" if value is None else f"{value:.1%}{meaning}"
 
 
-def _by_process(restarts: Mapping[str, int]) -> str:
-    names = ", ".join(f"{name} {count}" for name, count in restarts.items())
-    return f" ({names})" if names else ""
-
-
 def markdown_table(names: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
     """Returns a Markdown table, escaping pipes and collapsing newlines in cells."""
     cells = [names, ["---"] * len(names), *rows]
@@ -276,24 +284,9 @@ def markdown_table(names: Sequence[str], rows: Iterable[Sequence[object]]) -> st
     return "".join(f"| {line} |\n" for line in lines)
 
 
-def _contributions(report: Report) -> str:
-    if not report.contributions:
-        return ""
-    by_count = ", ".join(
-        f"{count} x {number}" for number, count in report.contributors_histogram.items()
-    )
-    rows = [
-        (escaped(learner), count, f"{count / max(report.rounds, 1):.1%}")
-        for learner, count in report.contributions.items()
-    ]
-    return (
-        f"## Contributions\n\nRounds by number of contributors (rounds x contributors): "
-        f"{by_count}.\n\n" + markdown_table(("learner", "rounds contributed to", "share"), rows)
-    )
-
-
-def _tokens(report: Report) -> list[tuple[str, str]]:
-    """Returns the trained tokens, and their fates, which add up to them."""
+def _tokens(report: Report) -> Iterator[tuple[str, str]]:
+    """Yields the trained tokens, and their fates, which add up to them."""
+    yield "tokens trained", f"{report.tokens:,}"
     fates = {
         "merged": report.tokens_merged,
         "overwritten": report.tokens_overwritten,
@@ -301,147 +294,107 @@ def _tokens(report: Report) -> list[tuple[str, str]]:
     }
     rest = "not merged" if report.work is None else "awaiting a round"
     fates[rest] = max(report.tokens - sum(fates.values()), 0)
-    total = max(sum(fates.values()), 1)
-    rows = [
-        (f"tokens {fate}", f"{count:,} ({count / total:.1%})")
-        for fate, count in fates.items()
-        if count or fate == "merged"
-    ]
-    return [("tokens trained", f"{report.tokens:,}"), *rows]
+    for fate, count in fates.items():
+        if count or fate == "merged":
+            yield f"tokens {fate}", f"{count:,} ({count / max(sum(fates.values()), 1):.1%})"
 
 
-def _first_evaluations(report: Report) -> list[tuple[str, str]]:
-    # A copy's token count is older than the run's totals, and would seem to contradict them.
-    rows = [(title, describe_ends(curve)) for title, curve in report.evaluations.items()]
-    if num_more := len(rows[_MAX_EVALUATIONS:]):
-        return [*rows[:_MAX_EVALUATIONS], ("more evaluations", f"{num_more} in the report")]
-    return rows
+def _bullets(lines: Iterable[str]) -> str:
+    return "".join(f"- {escaped(line)}\n" for line in lines)
 
 
-def _all_evaluations(report: Report) -> str:
-    rows = [(escaped(title), text) for title, text in curve_figures(report.evaluations)]
-    if len(rows) <= _MAX_EVALUATIONS:
-        return ""
-    return _section("Evaluations", markdown_table(("curve", "values"), rows))
-
-
-def _section(title: str, body: str) -> str:
-    """Returns a section, which a viewer folds if it is long."""
-    if body.count("\n") > _MAX_OPEN_LINES:
+def _section(title: str, body: str, *, may_fold: bool = True) -> str:
+    """Returns a section, which a viewer folds if it is long; empty without a body."""
+    if may_fold and body.count("\n") > _MAX_OPEN_LINES:
         body = f"<details><summary>Show</summary>\n\n{body}\n</details>\n"
-    return f"## {title}\n\n{body}"
+    return body and f"## {title}\n\n{body}"
 
 
-def _work(report: Report) -> str:
-    rows = [
-        (escaped(name), f"{x.tokens:,}", *map(_share, (x.merged, x.overwritten, x.discarded)))
-        for name, x in report.work_by_learner.items()
-    ]
-    names = ("learner", "tokens", "merged", "overwritten", "discarded")
-    note = "These shares leave out the tokens that are awaiting a round."
-    return _section("Work", f"{note}\n\n{markdown_table(names, rows)}") if rows else ""
+def _table(
+    title: str, names: Sequence[str], rows: Iterable[Sequence[object]], note: str = ""
+) -> str:
+    """Returns a section with a note and a table; empty without rows."""
+    listed = list(rows)
+    body = (note and f"{note}\n\n") + markdown_table(names, listed)
+    return _section(title, body if listed else "")
 
 
-def _sources(report: Report) -> str:
-    rows = [
-        (
-            escaped(source_label(x.name, has_length=x.epochs is not None)),
-            _share(x.share),
-            _number(x.epochs),
-            f"{x.merged:,}",
-            f"{x.returned:,}",
-        )
-        for x in report.sources
-    ]
-    counted = "trained" if _has_fixed_shards(report) else "merged or skipped"
-    names = ("source", "share", "epochs", counted, "given back")
-    return _section("Data sources", markdown_table(names, rows)) if rows else ""
-
-
-def _sites(report: Report) -> str:
-    if not report.sites:
-        return ""
-    rows = [
-        (escaped(x.name), escaped(", ".join(x.learners)), f"{x.sums:,}", _megabytes(x.bytes_up),
-         _megabytes(x.bytes_down))
-        for x in report.sites
-    ]  # fmt: skip
-    title = "## Sites\n\nPushes, sums and updates that crossed each site's link to the hub.\n\n"
-    return title + markdown_table(("site", "learners", "sums", "up", "down"), rows)
-
-
-def _link(site: SiteFigures) -> str:
-    up = _megabytes(site.bytes_up)
-    down = _megabytes(site.bytes_down)
-    return f"{site.name}: up {up}, down {down}, {site.sums:,} sums"
-
-
-def _megabytes(num_bytes: int) -> str:
-    return _number(num_bytes / 1e6, "MB")
-
-
-def _waited(report: Report) -> str:
-    texts = [
-        f"{_number(round(x.total_s, 1), 's')} for {_AWAITED.get(x.reason, x.reason)}"
-        for x in report.waits
-    ]
-    return ", ".join(texts) or "-"
-
-
-def _waits(report: Report) -> str:
-    if not report.waits:
-        return ""
-    names = ("waited for", "times", "total", "longest", "detail of the longest")
-    rows = [
-        (inline_code(x.reason), x.times, _number(x.total_s, "s"), _number(x.longest_s, "s"),
-         escaped(x.longest_detail))
-        for x in report.waits
-    ]  # fmt: skip
-    return "## Merging waited\n\n" + markdown_table(names, rows)
-
-
-def _changes(report: Report) -> str:
-    times = [x.without_merging_s for x in report.leader_changes if x.without_merging_s is not None]
-    longest = f" (at most {max(times):.1f} s without merging)" if times else ""
-    return f"{len(report.leader_changes)}{longest}"
-
-
-def _leadership(report: Report) -> str:
-    if not report.leader_changes:
-        return ""
-    names = ("term", "synchronizer", "began (UTC)", "resumed from", "without merging")
-    rows = [
-        (x.term, escaped(x.synchronizer), _clock(x.time), f"global step {x.global_step}",
-         _number(x.without_merging_s, "s"))
-        for x in report.leader_changes
-    ]  # fmt: skip
-    title = "## Leadership\n\nTerms that followed another one in a running fleet.\n\n"
-    return title + markdown_table(names, rows)
-
-
-def _clock(time: float) -> str:
-    return datetime.fromtimestamp(time, UTC).strftime("%Y-%m-%d %H:%M:%S")
-
-
-def _problems(report: Report) -> str:
-    if not report.problems:
-        return ""
-    lines = "\n".join(f"- {escaped(problem)}" for problem in report.problems)
-    return f"## Problems\n\n{lines}\n"
-
-
-def _measured_h(report: Report) -> str:
-    planned = report.settings.get("run", {}).get("sync_interval")
-    return _number(
-        report.measured_h, f"inner steps, for H = {planned}" if planned else "inner steps"
+def _tables_of_the_fleet(report: Report) -> Iterator[str]:
+    yield _table(
+        "Crashes",
+        ("process", "times", "last at global step", "cause"),
+        ((escaped(x.process), x.count, x.global_step, escaped(x.cause)) for x in report.crashes),
     )
+    by_count = ", ".join(f"{n} x {size}" for size, n in report.contributors_histogram.items())
+    yield _table(
+        "Contributions",
+        ("learner", "rounds contributed to", "share"),
+        (
+            (escaped(learner), count, _share(count / max(report.rounds, 1)))
+            for learner, count in report.contributions.items()
+        ),
+        f"Rounds by number of contributors (rounds x contributors): {by_count}.",
+    )
+    yield _table(
+        "Work",
+        ("learner", "tokens", "merged", "overwritten", "discarded"),
+        (
+            (escaped(name), f"{x.tokens:,}", *map(_share, (x.merged, x.overwritten, x.discarded)))
+            for name, x in report.work_by_learner.items()
+        ),
+        "These shares leave out the tokens that are awaiting a round.",
+    )
+    yield _table(
+        "Sites",
+        ("site", "learners", "sums", "up", "down"),
+        (
+            (escaped(x.name), escaped(", ".join(x.learners)), f"{x.sums:,}", *_traffic(x))
+            for x in report.sites
+        ),
+        "Pushes, sums and updates that crossed each site's link to the hub.",
+    )
+    yield _table(
+        "Merging waited",
+        ("waited for", "times", "total", "longest", "detail of the longest"),
+        (
+            (inline_code(x.reason), x.times, _number(x.total_s, "s"), _number(x.longest_s, "s"),
+             escaped(x.longest_detail))
+            for x in report.waits
+        ),
+    )  # fmt: skip
+    yield _table(
+        "Leadership",
+        ("term", "synchronizer", "began (UTC)", "resumed from", "without merging"),
+        (
+            (x.term, escaped(x.synchronizer), f"{datetime.fromtimestamp(x.time, UTC):%F %T}",
+             f"global step {x.global_step}", _number(x.without_merging_s, "s"))
+            for x in report.leader_changes
+        ),
+        "Terms that followed another one in a running fleet.",
+    )  # fmt: skip
 
 
-def _sample(report: Report) -> str:
-    if not report.sample:
-        return ""
-    quoted = "\n".join(f"    {printable(line.expandtabs())}" for line in report.sample.splitlines())
-    return f"## A sample of the model's text\n\n{quoted}\n"
+def _tables_of_the_training(report: Report) -> Iterator[str]:
+    if len(report.evaluations) > _MAX_EVALUATIONS:
+        ends = (
+            (escaped(title), f"{_describe_ends(curve)} after {curve[-1].num_tokens:,} tokens")
+            for title, curve in report.evaluations.items()
+        )
+        yield _table("Evaluations", ("curve", "values"), ends)
+    counted = "trained" if _has_fixed_shards(report) else "merged or skipped"
+    yield _table(
+        "Data sources",
+        ("source", "share", "epochs", counted, "given back"),
+        (
+            (escaped(source_label(x.name, has_length=x.epochs is not None)), _share(x.share),
+             _number(x.epochs), f"{x.merged:,}", f"{x.returned:,}")
+            for x in report.sources
+        ),
+    )  # fmt: skip
+
+
+def _traffic(site: SiteFigures) -> tuple[str, str]:
+    return _number(site.bytes_up / 1e6, "MB"), _number(site.bytes_down / 1e6, "MB")
 
 
 def _settings(report: Report) -> str:
@@ -502,12 +455,6 @@ def _list_crashes(report: Report) -> Iterator[str]:
         yield f"Further crashes, which the report lists: {num_more:,}."
 
 
-def _crashes(report: Report) -> str:
-    rows = [(escaped(x.process), x.count, x.global_step, escaped(x.cause)) for x in report.crashes]
-    names = ("process", "times", "last at global step", "cause")
-    return _section("Crashes", markdown_table(names, rows)) if rows else ""
-
-
 def describe_outcome(outcome: str) -> str:
     """Returns the words that stand between "the run" and "at global step"."""
     return _OUTCOMES.get(outcome, "has recorded no end, and is")
@@ -532,7 +479,7 @@ def _find_faults(report: Report) -> Iterator[str]:
     if not report.rounds:
         yield "No round was merged, so the model is untrained."
     if report.newest_loss and math.isnan(report.newest_loss.value):
-        yield f"The training loss is {describe_point(report.newest_loss)}."
+        yield f"The training loss is {_describe_point(report.newest_loss)}."
     if report.rounds_lost:
         yield f"Published rounds were lost: {report.rounds_lost:,}."
     if report.given_up:

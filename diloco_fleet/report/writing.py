@@ -7,17 +7,17 @@ from pathlib import Path
 from typing import Final
 
 from decoupled_diloco import presence
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import UsageError
 from decoupled_diloco.values.curves import Curves
-from diloco_fleet.report.curves import named, write_curves
 from diloco_fleet.report.evidence import Evidence, from_run_directory
-from diloco_fleet.report.figures import (
-    Report,
-    compute_report,
-    step_losses,
-    training_losses,
+from diloco_fleet.report.figures import Report, compute_report, step_losses, training_losses
+from diloco_fleet.report.plots import (
+    draw_learning_rates,
+    draw_losses,
+    named,
+    save_figure,
+    write_curves,
 )
-from diloco_fleet.report.plots import draw_learning_rates, draw_losses, save_figure
 from diloco_fleet.report.text import write_report
 from diloco_fleet.run_files import RunFiles
 from learner_client.train.presets import preset_named
@@ -96,62 +96,9 @@ def _sample(files: RunFiles, trainer: TrainSettings) -> str:
     if not presence.is_dir(files.model) or preset_named(trainer.preset).patches_per_side:
         return ""
     num_tokens = _SAMPLE_TOKENS_OF_LARGE_MODELS if trainer.architecture else _SAMPLE_TOKENS
+    from learner_client.train.generate import sample_text  # Torch takes seconds to import.
+
     try:
-        return sample_text(files.model, _PROMPT, num_tokens=num_tokens, seed=trainer.seed)
+        return sample_text(files.model, _PROMPT, max_new_tokens=num_tokens, seed=trainer.seed)
     except UsageError as error:
         return f"(no sample: {error.message})"
-
-
-def sample_text(
-    model_folder: Path,
-    prompt: str,
-    *,
-    num_tokens: int,
-    temperature: float = 0.8,
-    top_k: int = 0,
-    seed: int = 0,
-) -> str:
-    """Loads an exported model and returns the prompt with its continuation.
-
-    Args:
-        model_folder: folder of the exported model.
-        prompt: the beginning of the text.
-        num_tokens: tokens to add.
-        temperature: 0 takes the likeliest token.
-        top_k: sample among the k likeliest tokens only; 0 for all.
-        seed: random seed.
-
-    Raises:
-        UsageError: RUN_NOT_FOUND without a model, CONFIG_INVALID for arguments out of range,
-            STORE_CORRUPT for a damaged one, CONFIG_CONFLICT for a model without a tokenizer.
-    """
-    # Imported late, because torch takes seconds to import.
-    import torch
-
-    from learner_client.train.export import load_model
-    from learner_client.train.generate import generate
-
-    # Generating one token at a time uses one thread; more would only compete for cores.
-    torch.set_num_threads(1)
-    loaded = load_model(model_folder)
-    if loaded.config.images:
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
-            f"the model in {model_folder} classifies images and writes no text; its accuracy is "
-            "in the run's report, and docs/models.md shows how to use it",
-        )
-    if loaded.tokenizer is None:
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
-            f"the model in {model_folder} was trained on token ids without a tokenizer; give "
-            "--tokenizer when you train on token shards",
-        )
-    ids = generate(
-        loaded.model,
-        [int(token) for token in loaded.tokenizer.encode(prompt)],
-        max_new_tokens=num_tokens,
-        temperature=temperature,
-        top_k=top_k,
-        seed=seed,
-    )
-    return prompt + loaded.tokenizer.decode(ids)

@@ -13,7 +13,7 @@ from decoupled_diloco.config.fields import with_unit
 from decoupled_diloco.config.spellings import TOKENS
 from decoupled_diloco.v1 import admin_pb2
 from diloco_fleet.admin.status import LEADING, Seen, duration, find_leader, wait_text
-from diloco_fleet.report.source_names import is_stream, source_label
+from diloco_fleet.report.data_ledger import is_stream, source_label
 from diloco_fleet.run_files import FleetFile
 from diloco_fleet.view.curve_lines import split_curves
 from diloco_fleet.view.learner_table import LearnerTable, literal, natural, size

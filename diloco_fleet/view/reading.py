@@ -14,8 +14,7 @@ from decoupled_diloco.v1 import admin_pb2
 from decoupled_diloco.values.curves import Curves
 from diloco_fleet.admin.status import LEADING, StatusClient
 from diloco_fleet.admin.target import Place, open_target
-from diloco_fleet.report.curves import curve_files, read_curves
-from diloco_fleet.report.evidence import Evidence, from_folder, from_hub
+from diloco_fleet.report.evidence import Evidence, curve_files, from_folder, from_hub, read_curves
 from diloco_fleet.run_files import RunFiles, is_running
 
 

@@ -2,11 +2,14 @@
 
 import math
 from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
 
 import torch
 from torch import Tensor
 
 from decoupled_diloco.errors import Reason, UsageError
+from learner_client.train.export import load_model
 from learner_client.train.model import Model, evaluating
 from learner_client.train.tokenizer import TokenArray
 
@@ -67,3 +70,28 @@ def _sample(logits: Tensor, temperature: float, top_k: int, generator: torch.Gen
         logits = logits.masked_fill(logits < lowest, -math.inf)
     probabilities = (logits / temperature).softmax(-1)
     return int(torch.multinomial(probabilities, 1, generator=generator))
+
+
+def sample_text(folder: Path, prompt: str, **sampling: Any) -> str:  # noqa: ANN401
+    """Returns a prompt with an exported model's continuation. For ``sampling``, see `generate`.
+
+    Raises:
+        UsageError: CONFIG_CONFLICT for a model without a tokenizer; and as `load_model` and
+            `generate`.
+    """
+    # Generating one token at a time uses one thread; more would only compete for cores.
+    torch.set_num_threads(1)
+    loaded = load_model(folder)
+    if loaded.config.images:
+        raise UsageError(
+            Reason.CONFIG_CONFLICT,
+            f"the model in {folder} classifies images and writes no text; its accuracy is "
+            "in the run's report, and docs/models.md shows how to use it",
+        )
+    if (tokenizer := loaded.tokenizer) is None:
+        raise UsageError(
+            Reason.CONFIG_CONFLICT,
+            f"the model in {folder} was trained on token ids without a tokenizer; give "
+            "--tokenizer when you train on token shards",
+        )
+    return prompt + tokenizer.decode(generate(loaded.model, tokenizer.encode(prompt), **sampling))

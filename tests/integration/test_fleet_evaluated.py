@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from diloco_fleet.report.curves import curve_files, read_curves
+from diloco_fleet.report.evidence import curve_files, read_curves
 from examples.common import SAMPLES, ByteModel
 from learner_client import load_published
 from tests.support.fleet.harness import Fleet, run_command

@@ -7,7 +7,7 @@ from contextlib import closing
 import pytest
 
 from decoupled_diloco.files import write_file
-from diloco_fleet.report.curves import curve_files, read_curves
+from diloco_fleet.report.evidence import curve_files, read_curves
 from tests.support.fleet.harness import Fleet, diloco
 from tests.support.programs import report_missing
 from tests.support.synchronizer.browser import browsing, find_chromium

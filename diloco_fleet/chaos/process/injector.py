@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import ClassVar, Final
 
 from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.telemetry.records import Evaluation, Mark, Round, Step
 from diloco_fleet.chaos import pidfd
 from diloco_fleet.chaos.conductor import Arm, Begin
 from diloco_fleet.chaos.injector import Injector
@@ -34,7 +35,7 @@ from diloco_fleet.local.settings import Resolved, begun_in, resolve_resumed
 from diloco_fleet.local.standby import REDIS, find_redis_server
 from diloco_fleet.local.supervisor import Phase
 from diloco_fleet.local.user_command import describe_command
-from diloco_fleet.report.records import Evaluation, Mark, Round, RunMetrics, Step, read_metrics
+from diloco_fleet.report.records import RunMetrics, read_metrics
 from diloco_fleet.run_files import (
     EVALUATOR,
     SYNCHRONIZER,

@@ -5,6 +5,7 @@ from collections.abc import Callable
 import pytest
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.telemetry.records import Step
 from diloco_fleet.chaos.injector import refuse_impossible
 from diloco_fleet.chaos.judge import Verdict
 from diloco_fleet.chaos.result import Result
@@ -12,7 +13,7 @@ from diloco_fleet.chaos.runner import Interruption, Runtime, run_scenario
 from diloco_fleet.chaos.sample import Sample
 from diloco_fleet.chaos.scenario import Fault, FaultKind, Hypothesis, Scenario
 from diloco_fleet.chaos.schedule import draw_schedule
-from diloco_fleet.report.records import RunMetrics, Step
+from diloco_fleet.report.records import RunMetrics
 from tests.support.chaos.fake_fleet import FakeFleet, FakeInjector
 from tests.support.messages import raises
 

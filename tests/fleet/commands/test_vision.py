@@ -15,13 +15,14 @@ from decoupled_diloco.telemetry.journal import Journal
 from decoupled_diloco.values.urls import Url
 from diloco_fleet.local.prepare import with_corpus, write_run
 from diloco_fleet.local.settings import resolve
-from diloco_fleet.report.writing import make_report, sample_text
+from diloco_fleet.report.writing import make_report
 from diloco_fleet.run_files import RunFiles
 from learner_client.config.settings import EvaluatorSettings
 from learner_client.train import evaluator
 from learner_client.train.corpus import open_corpus
 from learner_client.train.data import images_of
 from learner_client.train.export import load_model
+from learner_client.train.generate import sample_text
 from learner_client.train.optimizer import build_optimizer, inner_step
 from learner_client.train.setup import setup_of
 from learner_client.train.stopping import StopRequest
@@ -68,7 +69,7 @@ def test_the_digits_are_learned_evaluated_reported_and_exported(tmp_path, monkey
     assert load_model(tmp_path / "up").model(pixels).argmax(-1).eq(labels).equal(right)
     assert "evaluation accuracy" in files.report.read_text()
     with pytest.raises(UsageError, match="classifies images"):
-        sample_text(files.model, "The", num_tokens=1)
+        sample_text(files.model, "The", max_new_tokens=1)
 
 
 def test_every_image_keeps_its_label_and_is_in_one_shard_or_held_out(tmp_path):

@@ -3,12 +3,13 @@
 from dataclasses import dataclass, field, replace
 
 from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.telemetry.records import Round, Step
 from diloco_fleet.chaos.conductor import Arm, Begin
 from diloco_fleet.chaos.injector import Injector
 from diloco_fleet.chaos.sample import LearnerSeen, Sample
 from diloco_fleet.chaos.scenario import Fault, FaultKind
 from diloco_fleet.chaos.watch import Watch
-from diloco_fleet.report.records import Round, RunMetrics, Step
+from diloco_fleet.report.records import RunMetrics
 
 UNKNOWN = "unknown"
 """The state of a learner that the leader has never seen."""
