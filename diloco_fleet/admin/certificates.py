@@ -117,26 +117,18 @@ class CertificateFolder:
         with self._locked():
             if self._is_kept(self._ca_cert, self._ca_key):
                 return False
-            self._check_key_is_not_elsewhere()
+            # The certificates of a CA whose key is only stored elsewhere would all fail.
+            is_away = presence.exists(self._ca_cert) and not presence.exists(self._ca_key)
+            if is_away and self._existing is not Existing.OVERWRITE:
+                raise UsageError(
+                    Reason.CONFIG_CONFLICT,
+                    f"{self._ca_cert} exists but {self._ca_key} does not; bring the key of that "
+                    "authority back, or create a new authority with --overwrite",
+                )
             pair = new_authority(name, now=self._now, days=days)
             self._write(self._ca_key, pair.key, mode=KEY_MODE)
             self._write(self._ca_cert, pair.cert)
             return True
-
-    def _check_key_is_not_elsewhere(self) -> None:
-        """Refuses to replace a CA whose key is stored elsewhere: its certificates would fail.
-
-        Raises:
-            UsageError: CONFIG_CONFLICT.
-        """
-        is_away = presence.exists(self._ca_cert) and not presence.exists(self._ca_key)
-        if is_away and self._existing is not Existing.OVERWRITE:
-            raise UsageError(
-                Reason.CONFIG_CONFLICT,
-                f"{self._ca_cert} exists but {self._ca_key} does not; bring the key of that "
-                "authority back, or create a new authority with --overwrite",
-                path=self._ca_key,
-            )
 
     def issue(
         self, principal: Principal, hosts: tuple[str, ...], *, days: float, run_id: str = ""
@@ -176,12 +168,15 @@ class CertificateFolder:
         password = self._root / "synchronizer" / "redis-password"
         digest = folder / _DIGEST
         self._authority()  # raises before any file is created
-        with self._locked():
+        with self._locked(), storage_errors(password, "reading"):
             is_new = self._issue(folder, hosts, new, mode=_GROUP)
-            if self._is_kept(password, digest) and _is_digest_of(digest, password):
+            # They differ if a renewal was killed between writing the digest and the password.
+            if self._is_kept(password, digest) and (
+                digest.read_bytes().strip() == _digest_of(password.read_bytes().strip())
+            ):
                 return is_new
             made = new_token()
-            self._write(digest, hashlib.sha256(made.encode()).hexdigest().encode())
+            self._write(digest, _digest_of(made.encode()))
             self._write(password, made.encode(), mode=KEY_MODE)
             return True
 
@@ -318,11 +313,8 @@ class CertificateFolder:
         write_file(path, content, mode=mode)
 
 
-def _is_digest_of(digest: Path, password: Path) -> bool:
-    """Returns False if a renewal was killed between writing the digest and the password."""
-    with storage_errors(password, "reading"):
-        made = hashlib.sha256(password.read_bytes().strip()).hexdigest()
-        return digest.read_bytes().strip() == made.encode()
+def _digest_of(password: bytes) -> bytes:
+    return hashlib.sha256(password).hexdigest().encode()
 
 
 # Packs the certificates of a `CertificateFolder` into the Secrets that the Helm chart mounts.
@@ -335,11 +327,9 @@ def hub_secrets(root: Path) -> list[dict[str, Any]]:
         UsageError: RUN_NOT_FOUND if a synchronizer of the chart has no certificate.
         DilocoError: STORAGE_FAILED.
     """
-    for name in ("synchronizer-0", "synchronizer-1"):
+    for name in (names := ("synchronizer-0", "synchronizer-1")):
         if not presence.is_dir(root / Role.SYNCHRONIZER / name):
-            raise _missing(
-                root, name, "--synchronizer synchronizer-0 --synchronizer synchronizer-1"
-            )
+            raise _missing(root, name, " ".join(f"--synchronizer {x}" for x in names))
     patterns = (f"{Role.SYNCHRONIZER}/*/tls.crt", f"{Role.VIEWER}/*/tls.crt", "redis/tls.crt")
     folders = [path.parent for pattern in patterns for path in sorted(root.glob(pattern))]
     return [_secret_of(x.name, x) for x in folders]

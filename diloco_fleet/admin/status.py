@@ -98,9 +98,9 @@ class Snapshot:
         synchronizers: the latest answer of each synchronizer; empty before the first poll.
     """
 
-    status: admin_pb2.GetStatusResponse | None
-    away_s: float
-    layout: Layout | None
+    status: admin_pb2.GetStatusResponse | None = None
+    away_s: float = 0.0
+    layout: Layout | None = None
     synchronizers: tuple[Seen, ...] = ()
 
     @property
@@ -146,6 +146,7 @@ class StatusClient:
 
     def __init__(self, address: str, security: Security = PLAINTEXT) -> None:
         self._links = [Link(part.strip(), security) for part in address.split(",")]
+        self._addresses = [str(link.address) for link in self._links]
 
     def close(self) -> None:
         """Closes the connections."""
@@ -179,7 +180,7 @@ class StatusClient:
             seen.append(Seen(address=str(link.address), status=status))
         if len(failures) == len(seen):
             refusals = (failure for failure in failures if failure.reason in REFUSALS)
-            raise next(refusals, unavailable(self._links, failures[-1]))
+            raise next(refusals, unavailable(self._addresses, failures[-1]))
         return tuple(seen)
 
     def status(self, *, lists_curves: bool = False) -> admin_pb2.GetStatusResponse:
@@ -226,12 +227,12 @@ class StatusClient:
                 return unpacked(link.stub.GetRun(run_request(), timeout=_DEADLINE_S))
             except grpc.RpcError as error:
                 failure = link.explain(error)
-        raise unavailable(self._links, failure)
+        raise unavailable(self._addresses, failure)
 
 
-def unavailable(links: Sequence[Link], failure: DilocoError) -> DilocoError:
+def unavailable(asked: Sequence[str], failure: DilocoError) -> DilocoError:
     """Returns the error for synchronizers of which none answers, given the last one's."""
-    addresses = ", ".join(str(link.address) for link in links)
+    addresses = ", ".join(asked)
     why = failure.details.get("status", failure.reason)
     remedy = "check the address, and that the fleet is running"
     if why == grpc.StatusCode.UNIMPLEMENTED.name:
@@ -256,7 +257,7 @@ class StatusPoller:
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._poll, name="status-poller", daemon=True)
         # Only the thread replaces this pair, so readers need no lock.
-        self._latest = Snapshot(status=None, away_s=0.0, layout=None), math.inf
+        self._latest = Snapshot(), math.inf
         """The results, and since when no leader answers; infinite while one does."""
 
     def __enter__(self) -> StatusPoller:
@@ -289,9 +290,6 @@ class StatusPoller:
             self._stop.wait(INTERVAL_S)
 
 
-# Formats status values for display.
-
-
 def duration(seconds: float) -> str:
     """Formats a duration, as in ``45 s``, ``1:02:03`` or ``12.5 days``."""
     if seconds < 60.0:
@@ -301,11 +299,6 @@ def duration(seconds: float) -> str:
     minutes, rest = divmod(round(seconds), 60)
     hours, minutes = divmod(minutes, 60)
     return f"{hours}:{minutes:02}:{rest:02}" if hours else f"{minutes}:{rest:02}"
-
-
-def loss_text(value: float) -> str:
-    """Formats a loss, as in ``2.345``, ``3e-07`` or ``1.25e+12``."""
-    return f"{value:.3f}" if 0.01 <= abs(value) < 1e5 else f"{value:.3g}"
 
 
 def wait_text(wait: admin_pb2.Wait) -> str:

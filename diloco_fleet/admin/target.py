@@ -1,4 +1,4 @@
-"""Finds the run that a command names: by its name, folder, address or cluster."""
+"""Finds the run that a command names, and the credentials with which to reach it."""
 
 import os
 import re
@@ -7,20 +7,25 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager, nullco
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any, Final
 
 import click
 
+from decoupled_diloco import presence
 from decoupled_diloco.config import spellings
+from decoupled_diloco.config.fields import settings_of
 from decoupled_diloco.config.flags import ADDRESSES
+from decoupled_diloco.config.loading import ENV_PREFIX, click_options, load_settings
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.security.authority import OPERATOR_ADDRESS, tls_settings
-from decoupled_diloco.security.credentials import Security
+from decoupled_diloco.security.credentials import PLAINTEXT, Security
+from decoupled_diloco.security.settings import SecuritySettings
 from decoupled_diloco.values.urls import Url, is_url
 from diloco_fleet.admin import compose
 from diloco_fleet.admin.kubernetes.cluster import NAMESPACE
 from diloco_fleet.admin.kubernetes.hub import copy_operator, forward_synchronizers, known_contexts
-from diloco_fleet.admin.security_options import or_operator, security_of, security_options
+from diloco_fleet.admin.status import StatusClient
 from diloco_fleet.run_files import (
     RUNS_FOLDER,
     RunFiles,
@@ -31,6 +36,11 @@ from diloco_fleet.run_files import (
 )
 
 _STORE: Final = Path("store")
+
+security_options = click_options(SecuritySettings)
+"""Adds ``--tls-cert`` and the other `SecuritySettings` options to a command."""
+
+_SECURITY_NAMES: Final = tuple(setting.name for setting in settings_of(SecuritySettings))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -52,6 +62,10 @@ class Target:
     def named(self, text: str) -> str:
         """Replaces forwarded addresses, which mean nothing to the user, with pod names."""
         return re.sub(r"[\d.]+:\d+", lambda found: self.pods.get(found[0], found[0]), text)
+
+    def connect(self) -> StatusClient:
+        """Returns a client of the synchronizers, which the caller closes."""
+        return StatusClient(self.address, self.security)
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,8 +106,8 @@ def fleet_flags[F: Callable[..., Any]](command: F) -> F:
         click.option("--address", type=ADDRESSES, help="RUN as addresses"),
         click.option("--context", multiple=True, help="RUN as a context; may be repeated"),
         namespace_option,
+        security_options,
     )
-    command = security_options(command)
     for option in reversed(options):
         command = option(command)
     return command
@@ -197,6 +211,47 @@ def open_target(flags: Mapping[str, Any], place: Place | None = None) -> Iterato
                 why = f"the fleet at {fleet.address} has ended; `diloco run --resume` continues it"
                 raise DilocoError(Reason.UNAVAILABLE, why)
             yield Target(address=fleet.address, security=security, files=files)
+
+
+def security_of(flags: Mapping[str, Any], *, is_run_dir: bool) -> Security:
+    """Returns how a command's connections are protected.
+
+    Args:
+        flags: parameters of the command line by name.
+        is_run_dir: whether the fleet was found through a local run directory. Such a fleet uses
+            plaintext on loopback, so the environment is ignored.
+
+    Raises:
+        UsageError: CONFIG_CONFLICT, CONFIG_INVALID.
+    """
+    if is_run_dir:
+        if given := [x for x in _SECURITY_NAMES if flags.get(x) is not None and x != "insecure"]:
+            raise UsageError(
+                Reason.CONFIG_CONFLICT,
+                f"{given[0]} is given without an address: fleets of `diloco run` use plaintext "
+                "within this machine; give --address",
+            )
+        return PLAINTEXT
+    variables = {ENV_PREFIX + name.upper() for name in _SECURITY_NAMES}
+    environ = {key: value for key, value in os.environ.items() if key in variables}
+    return load_settings(SecuritySettings, flags=flags, environ=environ).value.security()
+
+
+@contextmanager
+def or_operator(given: Security, fetch: Callable[[Path], None]) -> Iterator[Security]:
+    """Yields the security that the user has chosen, or else the fleet's own operator's.
+
+    Args:
+        given: from `security_of`.
+        fetch: puts tls.crt, tls.key and ca.crt into a private folder, if the fleet has them.
+    """
+    if given.is_tls or given.insecure:
+        yield given
+        return
+    with TemporaryDirectory(prefix="diloco-operator-") as name:
+        fetch(Path(name))
+        cert, key, ca = tls_settings(Path(name)).values()
+        yield Security(cert=cert, key=key, ca=ca) if presence.exists(key) else given
 
 
 def _secure(address: str, given: Security) -> AbstractContextManager[Security]:

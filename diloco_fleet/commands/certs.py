@@ -44,19 +44,11 @@ def _folder_options[F: Callable[..., Any]](function: F) -> F:
     return _dir_option(keep(overwrite(function)))
 
 
-class _Days(click.FloatRange):
-    """A number of days. Rejects NaN, which passes click's range check."""
-
-    def convert(
-        self,
-        value: Any,  # noqa: ANN401 # click's signature
-        param: click.Parameter | None,
-        ctx: click.Context | None,
-    ) -> float:
-        days: float = super().convert(value, param, ctx)
-        if math.isnan(days):
-            self.fail(f"{value!r} is not a number of days", param, ctx)
-        return days
+def _refuse_nan(_ctx: click.Context, _param: click.Parameter, days: float) -> float:
+    """NaN passes click's range check."""
+    if math.isnan(days):
+        raise click.BadParameter("'nan' is not a number of days")
+    return days
 
 
 def days_option[F: Callable[..., Any]](
@@ -64,7 +56,8 @@ def days_option[F: Callable[..., Any]](
 ) -> Callable[[F], F]:
     """Returns the option ``--days``. Without a limit, the authority's validity is the limit."""
     return click.option(
-        "--days", type=_Days(min=0.0, min_open=True, max=most), default=default,
+        "--days", type=click.FloatRange(0.0, most, min_open=True), default=default,
+        callback=_refuse_nan,
         help="validity period in days" + ("" if most else ", or inf for as long as the authority"),
     )  # fmt: skip
 
@@ -86,8 +79,7 @@ def init_command(name: str, days: float, root: Path, keep: bool, overwrite: bool
     """Create the certificate authority (CA)."""
     if not 0 < len(name) <= 64:
         raise UsageError(Reason.CONFIG_INVALID, f"--name has {len(name)} characters; use 1 to 64")
-    folder = _open(root, keep=keep, overwrite=overwrite)
-    is_new = folder.make_authority(name, days=days)
+    is_new = _open(root, keep=keep, overwrite=overwrite).make_authority(name, days=days)
     done = "created" if is_new else "kept"
     click.echo(
         f"{done} the authority in {root / 'authority'}; keep ca.key off the fleet's machines"
@@ -181,7 +173,7 @@ def fleet_command(
     run_id: str,
     days: float,
     root: Path,
-    **existing: bool,
+    renew: bool,
 ) -> None:
     """Issue all credentials for a fleet on one machine, keeping the valid ones.
 
@@ -198,7 +190,6 @@ def fleet_command(
     clients += [Principal(Role.VIEWER, "evaluator"), Principal(Role.OPERATOR, "operator")]
     principals = list(dict.fromkeys([*servers, *clients]))
     _open(root, keep=True, overwrite=False).make_authority(AUTHORITY_NAME, days=AUTHORITY_DAYS)
-    renew = existing["renew"]
     folder = _open(root, keep=not renew, overwrite=renew)
     if renew and not hosts:
         servers = {x: (*own, *folder.hosts_of(str(x))) for x, own in servers.items()}
@@ -272,8 +263,7 @@ def token_command(identities: tuple[str, ...], root: Path, keep: bool, overwrite
     """
     folder = _open(root, keep=keep, overwrite=overwrite)
     for principal in [Principal.parse(text) for text in identities]:
-        line = folder.make_token(principal)
-        if line is not None:
+        if line := folder.make_token(principal):
             click.echo(line, nl=False)
 
 

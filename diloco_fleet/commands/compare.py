@@ -8,11 +8,16 @@ import click
 
 from decoupled_diloco import presence
 from decoupled_diloco.text import printable
-from diloco_fleet.admin.security_options import security_options
-from diloco_fleet.admin.target import RUN_HELP, Clusters, find_place, namespace_option
+from diloco_fleet.admin.target import (
+    RUN_HELP,
+    Clusters,
+    find_place,
+    namespace_option,
+    security_options,
+)
 from diloco_fleet.report import comparison
 from diloco_fleet.report.plots import save_figure
-from diloco_fleet.view.reading import open_run
+from diloco_fleet.view.reading import open_run, read_evidence
 
 _MAX_COLUMN: Final = 24
 """A setting with a longer value, such as the command, gets a line for each run."""
@@ -61,5 +66,5 @@ def _read(run: str, flags: Mapping[str, object]) -> comparison.Compared:
         return comparison.of_lone_script(run, place)
     if isinstance(place, Clusters):  # The namespace says nothing about the other runs.
         place = find_place({**flags, "run": run})
-    with open_run(place, flags) as reader:
-        return comparison.of_fleet(run, reader.evidence())
+    with open_run(place, flags) as source:
+        return comparison.of_fleet(run, read_evidence(source))

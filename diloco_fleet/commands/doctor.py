@@ -1,16 +1,13 @@
 """``diloco doctor``: checks whether this machine can join a fleet."""
 
-import contextlib
 import dataclasses
 import importlib.util
 import json
 import os
-import pkgutil
-import sys
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import click
 
@@ -18,8 +15,7 @@ from decoupled_diloco.config.flags import ADDRESSES, SecondsRange
 from decoupled_diloco.errors import EXIT_OK, Reason, UsageError
 from decoupled_diloco.security.identity import Role
 from decoupled_diloco.settings import RunSettings
-from diloco_fleet.admin.security_options import security_of, security_options
-from diloco_fleet.admin.target import named_place
+from diloco_fleet.admin.target import named_place, security_of, security_options
 from diloco_fleet.doctor import machine
 from diloco_fleet.doctor.findings import Finding, IslandCheck, Status, exit_code_of
 from diloco_fleet.doctor.nodes import Nodes, read_nodes
@@ -27,17 +23,7 @@ from diloco_fleet.doctor.transport import check_rdma
 from diloco_fleet.run_files import RUNS_FOLDER, RunFiles, find_run, read_fleet
 from learner_client.config.addresses import read_addresses
 
-if TYPE_CHECKING:
-    from torch import nn
-
-    from diloco_fleet.doctor.examination import Candidate
-
 _SHARD: Final = "shard"
-_FOOTPRINTS: Final[dict[str, Callable[[RunSettings, int], machine.Footprint]]] = {
-    Role.SYNCHRONIZER.value: machine.synchronizer_footprint,
-    _SHARD: machine.shard_footprint,
-    Role.RELAY.value: lambda run, _: machine.relay_footprint(run),
-}
 _COLOURS: Final = {Status.OK: "green", Status.WARN: "yellow", Status.FAIL: "red"}
 
 
@@ -104,11 +90,8 @@ def command(
 
     RUN is the name of a run in runs/, its folder, or the host:port of its synchronizers.
     """
-    # Imported late here and below, so that --help does not import torch.
-    from diloco_fleet.doctor.examination import examine
-
     if not island:
-        findings = examine(_candidate(flags), probe_seconds)
+        findings = _of_fleet(flags, probe_seconds)
     elif (nodes := read_nodes(os.environ)).is_spare:
         return EXIT_OK
     else:
@@ -132,33 +115,38 @@ def _of_island(nodes: Nodes, device: str, wait_s: float) -> list[Finding]:
     return examine_island(nodes, device, wait_s)
 
 
-def _candidate(flags: dict[str, Any]) -> Candidate:
-    from diloco_fleet.doctor.examination import Candidate
+def _of_fleet(flags: dict[str, Any], probe_s: float) -> list[Finding]:
+    # Imported late here and elsewhere, so that --help does not import torch.
+    from diloco_fleet.doctor.examination import Examination
 
     place = named_place({"run": flags["run"]})
     if not isinstance(place, Path | str | None):
         raise UsageError(Reason.CONFIG_INVALID, "give the host:port that your learner connects to")
     address = None if isinstance(place, Path) else place or flags["address"]
-    role = Role.SYNCHRONIZER if flags["role"] == _SHARD else Role(flags["role"])
     run_dir = place if isinstance(place, Path) else flags["run_dir"]
     run_dir = run_dir or (Path() if address else _running_fleet())
-    learner = _learner_footprint(flags["device"]) if role is Role.LEARNER else None
-    return Candidate(
+    return Examination(
+        footprint=_footprint_of(flags["role"], flags["device"]),
         addresses=read_addresses(address or read_fleet(RunFiles(run_dir).fleet).address),
         security=partial(security_of, flags, is_run_dir=not address),
         run_dir=run_dir,
-        role=role,
-        footprint=lambda run, num_shards: learner or _FOOTPRINTS[flags["role"]](run, num_shards),
-        factory=partial(_build, flags["model"]) if flags["model"] else None,
+        role=Role.SYNCHRONIZER if flags["role"] == _SHARD else Role(flags["role"]),
+        model=flags["model"],
         embedding_names=flags["embedding"],
         step_s=flags["step_seconds"],
-    )
+        probe_s=probe_s,
+    ).findings()
 
 
-def _learner_footprint(device: str) -> machine.Footprint:
-    from learner_client.train.device import resolve_device
+def _footprint_of(role: str, device: str) -> Callable[[RunSettings, int], machine.Footprint]:
+    if role == Role.LEARNER:
+        from learner_client.train.device import resolve_device
 
-    return machine.CPU_LEARNER if resolve_device(device).type == "cpu" else machine.GPU_LEARNER
+        is_cpu = resolve_device(device).type == "cpu"
+        return lambda *_: machine.CPU_LEARNER if is_cpu else machine.GPU_LEARNER
+    if role == Role.RELAY:
+        return lambda run, _: machine.relay_footprint(run)
+    return machine.shard_footprint if role == _SHARD else machine.synchronizer_footprint
 
 
 def _running_fleet() -> Path:
@@ -169,32 +157,6 @@ def _running_fleet() -> Path:
             Reason.RUN_NOT_FOUND,
             f"no running fleet under {RUNS_FOLDER.resolve()}; give the --address HOST:PORT that "
             "your learner connects to",
-        ) from error
-
-
-def _build(name: str) -> nn.Module:
-    """Builds the model, importing as ``python -m`` does. Its output goes to stderr."""
-    sys.path.insert(0, "")
-    try:
-        with contextlib.redirect_stdout(sys.stderr):
-            model: nn.Module = _imported(name)()
-    finally:
-        sys.path.remove("")
-    return model
-
-
-def _imported(name: str) -> Any:  # noqa: ANN401 - whatever the user names
-    import torch
-
-    try:
-        with torch.device("cpu"):  # not the meta device, which is only for the model
-            return pkgutil.resolve_name(name)
-    except (Exception, SystemExit) as error:  # a script that parses the doctor's arguments exits
-        what = f"importing {name} raises {error!r}"
-        raise UsageError(
-            Reason.CONFIG_INVALID,
-            f"{what}; give --model MODULE:FUNCTION, and keep what the module runs as a script "
-            'under `if __name__ == "__main__":`',
         ) from error
 
 

@@ -16,7 +16,7 @@ from decoupled_diloco.security.codes import DEFAULT_DAYS, code_id, new_code, par
 from decoupled_diloco.v1 import admin_pb2 as pb
 from decoupled_diloco.v1.admin_pb2_grpc import AuthorityServiceStub
 from diloco_fleet.admin.status import Link, unavailable
-from diloco_fleet.admin.target import RUN_HELP, Target, fleet_options, open_target
+from diloco_fleet.admin.target import RUN_HELP, fleet_options, open_target
 from diloco_fleet.commands.certs import days_option
 from learner_client.config.addresses import read_addresses
 
@@ -86,8 +86,7 @@ def command(
         raise UsageError(Reason.CONFIG_CONFLICT, why)
     else:
         request = pb.InviteRequest(days=days, addresses=addresses, relay=relay, hosts=hosts)
-        with open_target(fleet) as target:
-            answer = _ask(target, lambda stub: stub.Invite(request, timeout=ADMIN_DEADLINE_S))
+        answer = _ask(fleet, lambda stub: stub.Invite(request, timeout=ADMIN_DEADLINE_S))
         code = parse_code(answer.code)
     where = ", ".join(code.addresses)
     click.echo(f"code {code.id} admits {code.admitted} to run {code.run_id} at {where}", err=True)
@@ -96,25 +95,22 @@ def command(
 
 def _revoke(revoked: str, fleet: Mapping[str, Any]) -> None:
     request = pb.RevokeRequest(code_ids=[revoked])
-    with open_target(fleet) as target:
-        answer = _ask(target, lambda stub: stub.Revoke(request, timeout=ADMIN_DEADLINE_S))
+    answer = _ask(fleet, lambda stub: stub.Revoke(request, timeout=ADMIN_DEADLINE_S))
     click.echo(f"code {revoked} is revoked, and the sites that joined with it are shut out")
     for address in answer.unreached:
         click.echo(f"warning: {address} did not answer, and will be told when it is back", err=True)
 
 
-def _ask[T](target: Target, call: Callable[[AuthorityServiceStub], T]) -> T:
+def _ask[T](fleet: Mapping[str, Any], call: Callable[[AuthorityServiceStub], T]) -> T:
     """Returns the first answer of any synchronizer, which need not lead."""
-    links = [Link(x, target.security, "operator") for x in read_addresses(target.address)]
-    try:
-        for link in links:
+    with open_target(fleet) as target:
+        for address in read_addresses(target.address):
+            link = Link(address, target.security, "operator")
             try:
-                return call(AuthorityServiceStub(link.channel))
+                with link.channel:
+                    return call(AuthorityServiceStub(link.channel))
             except grpc.RpcError as error:
                 failure = link.explain(error)
             if "status" not in failure.details and failure.reason is not Reason.UNAVAILABLE:
                 raise failure
-        raise unavailable(links, failure)
-    finally:
-        for link in links:
-            link.channel.close()
+        raise unavailable(target.address.split(","), failure)

@@ -2,16 +2,17 @@
 
 import sys
 from contextlib import closing
+from functools import partial
+from uuid import uuid4
 
 import click
 
 from decoupled_diloco.config.flags import SecondsRange
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
-from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.v1 import admin_pb2
-from diloco_fleet.admin.operator_client import OperatorClient
-from diloco_fleet.admin.status import LEADING, StatusClient
-from diloco_fleet.admin.target import RUN_HELP, fleet_options, open_target
+from diloco_fleet.admin.operator_client import CommandWait, OperatorClient
+from diloco_fleet.admin.status import LEADING
+from diloco_fleet.admin.target import RUN_HELP, Target, fleet_options, open_target
 
 
 @click.command(epilog=RUN_HELP)
@@ -48,13 +49,19 @@ def command(lost_hub: bool, yes: bool, timeout_s: float, **fleet: object) -> Non
             "Redis are both down or permanently unreachable, run `diloco promote --lost-hub`",
         )
     with open_target(fleet) as target:
-        standby = _standby_of(target.address, target.security)
+        standby = _standby_of(target)
         address = target.named(standby)
         with OperatorClient(standby, target.security) as client:
-            for line in describe(address, client.preview_promotion()):
-                click.echo(line)
-            _confirm(yes=yes)
-            answer = client.promote(timeout_s=timeout_s, show=_show)
+            preview = admin_pb2.PromoteRequest(lost_hub=True, preview=True)
+            click.echo("\n".join(describe(address, client.ask(client.stub.Promote, preview))))
+            if not yes:
+                _confirm()
+            first = "waiting for the standby to become the leader"
+            too_late = "the standby did not become the leader", "the promotion continues"
+            show = partial(click.echo, err=True)
+            request = admin_pb2.PromoteRequest(request_id=uuid4().hex, lost_hub=True)
+            waiting = CommandWait(client, timeout_s, show, first, *too_late)
+            answer = waiting.ask(client.stub.Promote, request)
     click.echo(
         f"{address} leads in term {answer.claim.term} from global step {answer.global_step}. "
         "Learners that can reach it switch automatically; see `diloco status`"
@@ -83,14 +90,12 @@ def describe(address: str, cut: admin_pb2.PromoteResponse) -> list[str]:
     ]
 
 
-def _confirm(*, yes: bool) -> None:
+def _confirm() -> None:
     """Asks the operator for confirmation.
 
     Raises:
         UsageError: CONFIG_CONFLICT without a terminal, CONFIG_INVALID if the answer is no.
     """
-    if yes:
-        return
     if not sys.stdin.isatty():
         raise UsageError(
             Reason.CONFIG_CONFLICT, "cannot ask for confirmation without a terminal; give --yes"
@@ -99,20 +104,16 @@ def _confirm(*, yes: bool) -> None:
         raise UsageError(Reason.CONFIG_INVALID, "promotion cancelled; nothing was changed")
 
 
-def _show(line: str) -> None:
-    click.echo(line, err=True)
-
-
-def _standby_of(address: str, security: Security) -> str:
+def _standby_of(target: Target) -> str:
     """Returns the only address given, or else the only standby that answers.
 
     Raises:
         UsageError: CONFIG_CONFLICT if several standbys answer.
         DilocoError: UNAVAILABLE if none answers, HUB_ANSWERS if a leader answers.
     """
-    if "," not in address:
-        return address
-    with closing(StatusClient(address, security)) as client:
+    if "," not in target.address:
+        return target.address
+    with closing(target.connect()) as client:
         seen = client.look()
     if leading := [x.address for x in seen if x.role == LEADING]:
         raise DilocoError(

@@ -1,6 +1,7 @@
 """``diloco quorum``: shows or sets the minimum quorum of a running fleet."""
 
 from typing import Final
+from uuid import uuid4
 
 import click
 
@@ -9,7 +10,6 @@ from decoupled_diloco.v1 import admin_pb2
 from diloco_fleet.admin.operator_client import open_operator
 from diloco_fleet.admin.target import RUN_HELP, fleet_flags
 
-_NUM_SET_ARGUMENTS: Final = 2
 _MAX_DIGITS: Final = 18
 _TOO_MANY: Final = 2**32
 
@@ -27,10 +27,11 @@ def command(what: tuple[str, ...], **fleet: object) -> None:
     if len(what) % 2 and what[-1].lower() != "set" and not what[-1].isdecimal():
         fleet["run"] = what[-1]
         what = what[:-1]
-    quorum = _wanted(what)
+    quorum = _wanted(what) if what else None
     with open_operator(fleet) as client:
         if quorum is not None:
-            client.set_quorum(quorum)
+            request = admin_pb2.SetQuorumRequest(request_id=uuid4().hex, quorum=quorum)
+            client.ask(client.stub.SetQuorum, request)
         click.echo(describe(client.status()))
 
 
@@ -43,10 +44,8 @@ def describe(status: admin_pb2.GetStatusResponse) -> str:
     return text
 
 
-def _wanted(what: tuple[str, ...]) -> int | None:
-    if not what:
-        return None
-    if what[0].lower() != "set" or len(what) != _NUM_SET_ARGUMENTS or not what[1].isdecimal():
+def _wanted(what: tuple[str, ...]) -> int:
+    if what[0].lower() != "set" or len(what) != 2 or not what[1].isdecimal():
         raise UsageError(
             Reason.CONFIG_INVALID,
             f"{' '.join(what)!r} is not understood; `diloco quorum` shows the quorum, `diloco "

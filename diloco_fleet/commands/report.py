@@ -2,22 +2,19 @@
 
 import contextlib
 import time
+from pathlib import Path
 from typing import Final
 
 import click
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.text import printable
-from diloco_fleet.admin.target import (
-    RUN_HELP,
-    arguments_for,
-    find_place,
-    fleet_options,
-)
+from diloco_fleet.admin.status import StatusClient
+from diloco_fleet.admin.target import RUN_HELP, arguments_for, find_place, fleet_options
 from diloco_fleet.report.text import summary_lines
 from diloco_fleet.report.trackers import CurveTrackers
 from diloco_fleet.report.writing import report_on, report_path
-from diloco_fleet.view.reading import RunReader, open_run
+from diloco_fleet.view.reading import open_run, poll_curves, read_evidence
 
 _WATCH_S: Final = 5.0
 
@@ -41,22 +38,22 @@ def command(tracker: tuple[str, ...], watch: bool, **flags: object) -> None:
     if watch and not tracker:
         raise UsageError(Reason.CONFIG_CONFLICT, "--watch needs --tracker; or use `diloco status`")
     place = find_place(flags, may_be_stopped=True)
-    with open_run(place, flags) as reader:
-        run = reader.evidence()
+    with open_run(place, flags) as source:
+        run = read_evidence(source)
         path = report_path(run)
         if tracker:
             with contextlib.closing(CurveTrackers(tracker, path.parent, run.run_id)) as trackers:
-                _send(reader, trackers, keeps_sending=watch)
-            run = reader.evidence() if watch else run
+                _send(source, trackers, keeps_sending=watch)
+            run = read_evidence(source) if watch else run
     for line in (*summary_lines(report_on(run, arguments_for(place))), f"written: {path}"):
         click.echo(line)
 
 
-def _send(reader: RunReader, trackers: CurveTrackers, *, keeps_sending: bool) -> None:
+def _send(source: Path | StatusClient, trackers: CurveTrackers, *, keeps_sending: bool) -> None:
     is_away = False
     while True:
         try:
-            curves, is_final = reader.curves()
+            curves, is_final = poll_curves(source)
         except DilocoError as error:
             if error.reason is not Reason.UNAVAILABLE or not keeps_sending:
                 raise

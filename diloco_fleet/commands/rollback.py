@@ -1,10 +1,13 @@
 """``diloco rollback``: restores the previous version of one fragment in a running fleet."""
 
+from uuid import uuid4
+
 import click
 
 from decoupled_diloco.config.flags import SecondsRange
 from decoupled_diloco.errors import Reason, UsageError
-from diloco_fleet.admin.operator_client import open_operator
+from decoupled_diloco.v1.admin_pb2 import RollBackFragmentRequest
+from diloco_fleet.admin.operator_client import CommandWait, open_operator
 from diloco_fleet.admin.target import RUN_HELP, fleet_options
 
 
@@ -24,9 +27,13 @@ def command(fragment: int, reason: str, timeout_s: float | None, **fleet: object
     """
     if not reason.strip():
         raise UsageError(Reason.CONFIG_INVALID, "--reason is empty; give one for the round record")
+    request = RollBackFragmentRequest(request_id=uuid4().hex, fragment=fragment, reason=reason)
+    first = f"waiting for the next round of fragment {fragment}"
+    missing = f"no round of fragment {fragment} was published"
+    goes_on = "its next round will still roll it back"
     with open_operator(fleet) as client:
-        answer = client.roll_back(fragment, reason, timeout_s=timeout_s, show=click.echo)
-    version = answer.version
+        waiting = CommandWait(client, timeout_s, click.echo, first, missing, goes_on)
+        version = waiting.ask(client.stub.RollBackFragment, request).version
     click.echo(
         f"fragment {fragment} was rolled back: version {version.term}.{version.global_step}, "
         f"digest {version.digest.hex()[:12]}"

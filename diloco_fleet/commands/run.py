@@ -29,7 +29,7 @@ from decoupled_diloco.telemetry.logs import LOG_FORMATS
 from decoupled_diloco.telemetry.records import Round
 from decoupled_diloco.values.endings import LOOP_ADVICE, RunProgress
 from decoupled_diloco.values.urls import Url, path_or_url
-from diloco_fleet.admin.snapshots import FinalSnapshot
+from diloco_fleet.admin.operator_client import FinalSnapshot
 from diloco_fleet.admin.status import StatusPoller
 from diloco_fleet.admin.target import Target
 from diloco_fleet.commands.importing import importing
@@ -86,9 +86,8 @@ from diloco_fleet.run_files import (
     new_run_id,
     refuse_running,
 )
-from diloco_fleet.view.director import Director, describe_layout
 from diloco_fleet.view.live import pages_line
-from diloco_fleet.view.screen import Screen, open_screen
+from diloco_fleet.view.screen import Director, Screen, describe_layout, open_screen
 from learner_client.monitoring.failures import report_failure
 from synchronizer_server.membership.redis_address import require_secure_redis
 

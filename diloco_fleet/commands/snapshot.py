@@ -1,5 +1,6 @@
 """``diloco snapshot``: takes a snapshot of a running fleet, or lists or deletes those of a run."""
 
+from functools import partial
 from pathlib import Path
 
 import click
@@ -9,8 +10,7 @@ from decoupled_diloco.config.flags import SecondsRange
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.storage.snapshots import SnapshotName
 from decoupled_diloco.values.urls import Url, path_or_url
-from diloco_fleet.admin.operator_client import open_operator
-from diloco_fleet.admin.snapshots import describe_snapshot, wait_for_snapshot
+from diloco_fleet.admin.operator_client import describe_snapshot, open_operator, wait_for_snapshot
 from diloco_fleet.admin.target import RUN_HELP, fleet_flags, named_place
 from diloco_fleet.local.restore import list_snapshots, snapshots_in
 from diloco_fleet.run_files import RUNS_FOLDER, RunFiles, find_run, folder_of
@@ -43,7 +43,7 @@ def command(what: tuple[str, ...], wait: bool, timeout_s: float | None, **fleet:
             delete_snapshot(_find_snapshots(where, fleet), SnapshotName.parse(name))
             click.echo(f"snapshot {name} is deleted")
         case () | (_,) if what != ("delete",):
-            _take({**fleet, "run": next(iter(what), None)}, timeout_s, wait=wait)
+            click.echo(_take({**fleet, "run": next(iter(what), None)}, timeout_s, wait=wait))
         case _:
             raise UsageError(
                 Reason.CONFIG_INVALID,
@@ -52,17 +52,13 @@ def command(what: tuple[str, ...], wait: bool, timeout_s: float | None, **fleet:
             )
 
 
-def _take(fleet: dict[str, object], timeout_s: float | None, *, wait: bool) -> None:
+def _take(fleet: dict[str, object], timeout_s: float | None, *, wait: bool) -> str:
+    show = partial(click.echo, err=True)
     with open_operator(fleet) as client:
-        name = client.take_snapshot(timeout_s=timeout_s, show=_show)
+        name = client.take_snapshot(timeout_s=timeout_s, show=show)
         if not wait:
-            click.echo(f"snapshot {name} has begun")
-            return
-        click.echo(describe_snapshot(name, wait_for_snapshot(client, name, timeout_s, _show)))
-
-
-def _show(line: str) -> None:
-    click.echo(line, err=True)
+            return f"snapshot {name} has begun"
+        return describe_snapshot(name, wait_for_snapshot(client, name, timeout_s, show))
 
 
 def _find_snapshots(where: list[str], fleet: dict[str, object]) -> Path | Url:
@@ -76,8 +72,5 @@ def _find_snapshots(where: list[str], fleet: dict[str, object]) -> Path | Url:
             Reason.CONFIG_CONFLICT,
             "this reads files: give the run's name or folder, or the snapshots' PATH or URL",
         )
-    return (
-        snapshots_in(place)
-        if presence.exists(RunFiles(place).config)
-        else RunFiles(place).snapshots
-    )
+    files = RunFiles(place)
+    return snapshots_in(place) if presence.exists(files.config) else files.snapshots

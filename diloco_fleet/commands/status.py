@@ -5,6 +5,7 @@ import json
 import shlex
 import time
 from collections.abc import Mapping
+from contextlib import closing
 from datetime import datetime
 from pathlib import Path
 
@@ -14,7 +15,7 @@ from rich.console import Console
 from decoupled_diloco.errors import EXIT_OK, DilocoError, Reason, UsageError
 from decoupled_diloco.rpc.plain import to_plain
 from decoupled_diloco.text import printable
-from diloco_fleet.admin.status import Seen, Snapshot, StatusClient, StatusPoller, newest
+from diloco_fleet.admin.status import Seen, Snapshot, StatusPoller, newest
 from diloco_fleet.admin.target import (
     RUN_HELP,
     Place,
@@ -25,10 +26,9 @@ from diloco_fleet.admin.target import (
 )
 from diloco_fleet.report.completion import find_stop
 from diloco_fleet.report.text import describe_outcome
-from diloco_fleet.run_files import FleetFile, RunFiles, is_running, read_fleet
-from diloco_fleet.view.director import Director
+from diloco_fleet.run_files import RunFiles, is_running, read_fleet
 from diloco_fleet.view.live import process_states, process_table, render
-from diloco_fleet.view.screen import open_screen
+from diloco_fleet.view.screen import Director, open_screen
 
 _SILENCE = {
     "running": "the synchronizer does not answer right now: it is starting or being restarted, "
@@ -74,13 +74,14 @@ def command(as_json: bool, watch: bool, **flags: object) -> int:
 def _show(place: Place, flags: Mapping[str, object], *, as_json: bool, watch: bool) -> int:
     with open_target(flags, place) as target:
         seen = _ask(target)
-        director = Director(target, lambda: _fleet_file(target))
+        files = target.files
+        director = Director(target, lambda: read_fleet(files.fleet) if files else None)
         if watch:
-            _watch(target, director)
+            _watch(director)
             return EXIT_OK
     status = newest(seen)
+    fleet = director.supervised()
     if as_json:
-        fleet = _fleet_file(target)
         values = {
             "address": target.named(target.address),
             "status": to_plain(status) if status else None,
@@ -91,15 +92,23 @@ def _show(place: Place, flags: Mapping[str, object], *, as_json: bool, watch: bo
         }
         click.echo(json.dumps(values, indent=2))
     elif status is not None:
-        snapshot = Snapshot(status=status, away_s=0.0, layout=None, synchronizers=seen)
-        Console().print(render(director.scene(snapshot)))
-    else:
-        _show_silence(target)
+        Console().print(render(director.scene(Snapshot(status=status, synchronizers=seen))))
+    elif fleet is not None:  # Only the supervisor knows anything.
+        click.echo(f"{printable(fleet.run_id)}  {fleet.address}  {fleet.state}")
+        click.echo(_SILENCE.get(fleet.state, _SILENCE["running"]))
+        Console().print(process_table(process_states(fleet)))
     return EXIT_OK if status is not None else Reason.UNAVAILABLE.handling.exit_code
 
 
-def _fleet_file(target: Target) -> FleetFile | None:
-    return read_fleet(target.files.fleet) if target.files else None
+def _watch(director: Director) -> None:
+    screen = open_screen(Console(), click.echo)
+    with StatusPoller(director.target.address, director.target.security) as poller, screen:
+        while True:
+            snapshot = poller.snapshot()
+            director.show(snapshot, screen)
+            if snapshot.status is not None and snapshot.status.state == "complete":
+                return
+            time.sleep(0.2)
 
 
 def _ask(target: Target) -> tuple[Seen, ...]:
@@ -108,32 +117,10 @@ def _ask(target: Target) -> tuple[Seen, ...]:
     Raises:
         DilocoError: UNAVAILABLE if none answers and no fleet is known to be running.
     """
-    client = StatusClient(target.address, target.security)
     try:
-        return client.look()
+        with closing(target.connect()) as client:
+            return client.look()
     except DilocoError as error:
         if error.reason is Reason.UNAVAILABLE and target.files and is_running(target.files):
             return ()
         raise
-    finally:
-        client.close()
-
-
-def _show_silence(target: Target) -> None:
-    """Shows what the supervisor knows of a fleet whose synchronizer does not answer."""
-    fleet = _fleet_file(target)
-    assert fleet is not None, "found by its file"
-    click.echo(f"{printable(fleet.run_id)}  {fleet.address}  {fleet.state}")
-    click.echo(_SILENCE.get(fleet.state, _SILENCE["running"]))
-    Console().print(process_table(process_states(fleet)))
-
-
-def _watch(target: Target, director: Director) -> None:
-    screen = open_screen(Console(), click.echo)
-    with StatusPoller(target.address, target.security) as poller, screen:
-        while True:
-            snapshot = poller.snapshot()
-            director.show(snapshot, screen)
-            if snapshot.status is not None and snapshot.status.state == "complete":
-                return
-            time.sleep(0.2)

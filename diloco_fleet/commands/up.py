@@ -21,8 +21,7 @@ from decoupled_diloco.config.flags import SECONDS
 from decoupled_diloco.errors import DilocoError
 from diloco_fleet.admin.kubernetes.cluster import NAMESPACE, Object
 from diloco_fleet.admin.kubernetes.joining import joining_values, supply_standby
-from diloco_fleet.admin.kubernetes.project import FILE, open_releases
-from diloco_fleet.admin.kubernetes.release import Release
+from diloco_fleet.admin.kubernetes.project import FILE, Release, open_releases
 from diloco_fleet.admin.kubernetes.waiting import Waiter, first_job, is_training
 
 

@@ -8,7 +8,7 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, NamedTuple
 
 import grpc
 
@@ -36,8 +36,7 @@ MOST_BYTES: Final = 64 << 20
 """Maximum bytes sent in one bandwidth measurement."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Pings:
+class Pings(NamedTuple):
     """The result of a series of pings.
 
     Attributes:
@@ -55,7 +54,7 @@ class Pings:
 
 @dataclass(frozen=True, slots=True)
 class Client:
-    """Client of one process. Every method raises `DilocoError` if the RPC fails.
+    """Client of one process. A failed RPC raises `DilocoError`.
 
     Each call opens its own connection, so that no measurement queues behind an earlier one.
     """
@@ -72,12 +71,19 @@ class Client:
     def status(self) -> admin_pb2.GetStatusResponse:
         """Returns the status, which is empty if these credentials may not read it."""
         # A refused call would alert the hub's operators to a stolen credential.
-        role = self._role()
+        role = self.introduce().caller.partition("/")[0]
         if role and role not in STATUS_READERS:
             return admin_pb2.GetStatusResponse()
         request = admin_pb2.GetStatusRequest()
         with self._channel() as channel:
             return AdminServiceStub(channel).GetStatus(request, timeout=ADMIN_DEADLINE_S)
+
+    def introduce(self) -> ProbeResponse:
+        """Asks what the process is, and who we are to it. Without an answer, all is empty."""
+        with suppress(DilocoError), self._probe(0.0) as (requests, answers):
+            requests.put(ProbeRequest())
+            return _next(answers)
+        return ProbeResponse()
 
     def pings(self) -> Pings:
         """Measures round-trip time and clock offset with sequential pings."""
@@ -91,12 +97,8 @@ class Client:
                 took_s = time.perf_counter() - began
                 samples.append((took_s, answer.unix_seconds - sent_at - took_s / 2))
         fastest_s, offset_s = min(samples)
-        return Pings(
-            round_trip_s=statistics.median(took_s for took_s, _ in samples),
-            offset_s=offset_s,
-            uncertainty_s=fastest_s / 2,
-            answer=answer,
-        )
+        median_s = statistics.median(took_s for took_s, _ in samples)
+        return Pings(median_s, offset_s, fastest_s / 2, answer)
 
     def bytes_per_s(self, seconds: float, *, up: bool) -> float:
         """Throughput of one stream, over ``seconds`` or `MOST_BYTES`, whichever ends first.
@@ -118,13 +120,6 @@ class Client:
                 if (took_s := time.perf_counter() - began) >= seconds:
                     break
         return num_bytes / took_s
-
-    def _role(self) -> str:
-        """Asks the server for our role, which a token does not show. It is empty if unknown."""
-        with suppress(DilocoError), self._probe(0.0) as (requests, answers):
-            requests.put(ProbeRequest())
-            return _next(answers).caller.partition("/")[0]
-        return ""
 
     @contextmanager
     def _probe(

@@ -3,7 +3,6 @@
 import socket
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import Final
@@ -62,19 +61,13 @@ def _ask(client: Client) -> tuple[Leader | None, Finding]:
     try:
         run = client.run()
     except DilocoError as error:
-        if error.reason is Reason.UNIMPLEMENTED and _is_shard(client):
+        if error.reason is Reason.UNIMPLEMENTED and client.introduce().is_shard:
             found = Finding(Check.ADDRESS, f"{client.address} is a shard, not a synchronizer")
             remedy = "give the addresses of the leader and the standby, which name their shards"
             return None, found.fail(Reason.CONFIG_INVALID, remedy)
         return None, explain(client, error, expected="a synchronizer")
     detail = f"{client.address} leads run {run.settings.run_id} in term {run.claim.term}"
     return Leader(client, run), Finding(Check.ADDRESS, detail)
-
-
-def _is_shard(client: Client) -> bool:
-    with suppress(DilocoError):
-        return client.pings().answer.is_shard
-    return False
 
 
 def explain(client: Client, error: DilocoError, *, expected: str) -> Finding:

@@ -3,11 +3,11 @@
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from decoupled_diloco import open_files
 from decoupled_diloco.codecs import AUTO_CODECS, codec_in_force, get_codec
@@ -22,7 +22,6 @@ from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.security.identity import Role
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1.admin_pb2 import GetStatusResponse, ShardStatus
-from decoupled_diloco.v1.probe_pb2 import ProbeResponse
 from diloco_fleet.doctor import contact, machine
 from diloco_fleet.doctor.client import Client, Pings
 from diloco_fleet.doctor.contact import Leader, explain
@@ -31,30 +30,14 @@ from diloco_fleet.view.learner_table import size
 from diloco_fleet.view.live import is_failing, shard_text
 from synchronizer_server.capacity import costs
 
-if TYPE_CHECKING:
-    from diloco_fleet.doctor.model import Factory
-
 MOST_SKEW_S: Final = 2.0
 _TRIPS_PER_ROUND: Final = 2
 """Report up and pull down, push up and update down."""
 
 _MOST_AT_ONCE: Final = 32
-_RELAYED: Final = "until then its traffic goes through the leader"
 
-
-@dataclass(frozen=True, slots=True)
-class _Target:
-    """A process that learners send to.
-
-    Attributes:
-        name: how the report names it.
-        address: its advertised address.
-        status: its synchronizer's view of it; None if these credentials may not read that.
-    """
-
-    name: str
-    address: str
-    status: ShardStatus | None = None
+_Target = tuple[str, str, ShardStatus | None]
+"""A shard's name, its advertised address, and its synchronizer's view of it if that is readable."""
 
 
 def check_shards(leader: Leader, status: GetStatusResponse, run: RunSettings) -> list[Finding]:
@@ -63,7 +46,7 @@ def check_shards(leader: Leader, status: GetStatusResponse, run: RunSettings) ->
     The leader's ``status`` is empty if these credentials may not read it.
     """
     targets = list(_targets("the leader", status)) or [
-        _Target(f"shard {number} of the leader", address)
+        (f"shard {number} of the leader", address, None)
         for number, address in enumerate(leader.run.shard_addresses)
     ]
     if not targets:
@@ -77,20 +60,19 @@ def check_shards(leader: Leader, status: GetStatusResponse, run: RunSettings) ->
 
 def _targets(whose: str, status: GetStatusResponse) -> Iterator[_Target]:
     for number, shard in enumerate(status.shards):
-        yield _Target(f"shard {number} of {whose}", shard.info.advertise or shard.address, shard)
+        yield f"shard {number} of {whose}", shard.info.advertise or shard.address, shard
 
 
 def _check(security: Security, run: RunSettings, target: _Target) -> Finding:
-    shard = target.status
-    name = target.name
-    values: dict[str, float | str] = {"address": target.address}
+    name, address, shard = target
+    values: dict[str, float | str] = {"address": address}
     if shard is not None and is_failing(shard):
         found = Finding(Check.SHARDS, f"{name} at {shard.address}: {shard_text(shard)}", values)
         return found.warn("start or repair it; that synchronizer cannot merge without it")
-    if problem := _route_problem(Client(parse_address(target.address), security)):
+    if problem := _route_problem(Client(parse_address(address), security)):
         found = Finding(Check.SHARDS, f"{name}: {problem.detail}", values)
-        return found.warn(f"{problem.remedy}; {_RELAYED}")
-    detail = f"{name} answers at {target.address}"
+        return found.warn(f"{problem.remedy}; until then its traffic goes through the leader")
+    detail = f"{name} answers at {address}"
     if shard is None:
         return Finding(Check.SHARDS, detail, values)
     found = Finding(Check.SHARDS, f"{detail}: {shard_text(shard)}", values)
@@ -114,9 +96,9 @@ def _route_problem(client: Client) -> Finding | None:
     return found.warn("correct that shard's --advertise")
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Candidate:
-    """The process that will run on this machine.
+@dataclass(slots=True, kw_only=True)
+class Examination:
+    """One run of the checks, for the process that will run on this machine.
 
     Attributes:
         addresses: addresses of the synchronizers.
@@ -124,9 +106,13 @@ class Candidate:
         run_dir: holds ``data/`` and receives the process's output.
         role: LEARNER, RELAY, or SYNCHRONIZER, which is also the role of a shard.
         footprint: gives its memory and disk needs from the run's settings and number of shards.
-        factory: builds its model; None for the shipped trainer's model.
+        model: ``MODULE:FUNCTION`` that builds its model; None for the shipped trainer's model.
         embedding_names: as passed to `Learner`; empty for the default.
         step_s: duration of an inner step; None uses the fleet's.
+        probe_s: duration of the bandwidth test in each direction; 0 skips it.
+        run: the fleet's settings, once they are known.
+        layout: the fleet's if known, else that of the process.
+        num_shards: the leader's shards; 1 if it has none or is not known.
     """
 
     addresses: tuple[str, ...]
@@ -134,66 +120,43 @@ class Candidate:
     run_dir: Path
     role: Role
     footprint: Callable[[RunSettings, int], machine.Footprint]
-    factory: Factory | None
+    model: str | None
     embedding_names: tuple[str, ...]
     step_s: float | None
-
-
-def examine(candidate: Candidate, probe_s: float) -> list[Finding]:
-    """Returns at least one finding of every check, in their order.
-
-    The bandwidth test takes ``probe_s`` seconds in each direction; 0 skips it.
-    """
-    found = list(_Examination(candidate, probe_s).findings())
-    ordered = []
-    for check in Check:
-        ordered += [x for x in found if x.check is check] or [skipped(check, "see the failure")]
-    return ordered
-
-
-@dataclass(slots=True)
-class _Examination:
-    """One run of the checks.
-
-    Attributes:
-        layout: the fleet's if known, else the candidate's.
-        run: the fleet's settings if known.
-        answer: the leader's answer to a ping, if there was one.
-        num_shards: the leader's shards; 1 if it has none or is not known.
-    """
-
-    candidate: Candidate
     probe_s: float
+    run: RunSettings = field(default_factory=RunSettings)
     layout: Layout | None = None
-    run: RunSettings | None = None
-    answer: ProbeResponse | None = None
     num_shards: int = 1
 
-    def findings(self) -> Iterator[Finding]:
-        yield from self._of_fleet()
-        run = self.run or RunSettings()
-        footprint = self.candidate.footprint(run, self.num_shards)
+    def findings(self) -> list[Finding]:
+        """Returns at least one finding of every check, in their order."""
+        found = [*self._of_fleet(), *self._of_machine()]
+        found += [skipped(x, "see the failure") for x in set(Check) - {x.check for x in found}]
+        return [x for check in Check for x in found if x.check is check]
+
+    def _of_machine(self) -> Iterator[Finding]:
+        footprint = self.footprint(self.run, self.num_shards)
         num_parameters = self.layout.num_parameters if self.layout else 0
         yield machine.check_memory(free_memory(), footprint, num_parameters)
-        yield machine.check_disk(self.candidate.run_dir, footprint, num_parameters)
-        is_server = self.candidate.role.is_server
-        yield machine.check_open_files(open_files.highest_limit(), run, is_server=is_server)
+        yield machine.check_disk(self.run_dir, footprint, num_parameters)
+        limit = open_files.highest_limit()
+        yield machine.check_open_files(limit, self.run, is_server=self.role.is_server)
 
     def _of_fleet(self) -> Iterator[Finding]:
         try:
-            security = self.candidate.security()
+            security = self.security()
         except DilocoError as error:
             yield failed(Check.TLS, error, "check --tls-cert, --tls-key, --tls-ca, --token-file")
             return
-        leader, findings = contact.find_leader(self.candidate.addresses, security)
+        leader, findings = contact.find_leader(self.addresses, security)
         yield from findings
         yield from contact.check_certificates(security, datetime.now(UTC))
         if leader is None:
             return
         try:
-            self.run = run = settings_from_proto(leader.run.settings)
+            self.run = settings_from_proto(leader.run.settings)
             if leader.run.tensors:
-                self.layout = layout_in(run, tensors_from(leader.run.tensors))
+                self.layout = layout_in(self.run, tensors_from(leader.run.tensors))
         except DilocoError as error:
             found = Finding(Check.VERSIONS, f"the run is not understood here: {error.message}")
             yield found.fail(Reason.PROTOCOL_MISMATCH, "install the fleet's release")
@@ -202,48 +165,42 @@ class _Examination:
         with suppress(DilocoError):
             status = leader.client.status()
         self.num_shards = len(leader.run.shard_addresses) or 1
-        yield from check_shards(leader, status, run)
-        step_s = self.candidate.step_s or status.pace.step_seconds or None
-        yield from self._of_model(leader, run)
-        yield from self._of_pings(leader, run, step_s)
-        for way in (Check.DOWNLOAD, Check.UPLOAD):
-            yield self._of_bandwidth(way, leader.client, run, step_s)
+        self.step_s = self.step_s or status.pace.step_seconds or None
+        yield from check_shards(leader, status, self.run)
+        yield from self._of_model(leader)
+        yield from self._of_pings(leader)
+        yield from (self._of_bandwidth(x, leader.client) for x in (Check.DOWNLOAD, Check.UPLOAD))
 
-    def _of_model(self, leader: contact.Leader, run: RunSettings) -> Iterator[Finding]:
-        candidate = self.candidate
-        if candidate.role is not Role.LEARNER:
+    def _of_model(self, leader: Leader) -> Iterator[Finding]:
+        if self.role is not Role.LEARNER:
             yield from (skipped(x, "for learners only") for x in (Check.DATA, Check.LAYOUT))
             return
         # Imported late, because it imports torch, which a synchronizer's machine may lack.
         from diloco_fleet.doctor import model
 
-        finding, shipped = model.check_data(run, candidate.run_dir / "data")
+        finding, shipped = model.check_data(self.run, self.run_dir / "data")
         yield finding
-        if factory := candidate.factory or shipped:
-            finding, own = model.check_layout(factory, candidate.embedding_names, run, leader.run)
+        if factory := partial(model.build_named, self.model) if self.model else shipped:
+            finding, own = model.check_layout(factory, self.embedding_names, self.run, leader.run)
             self.layout = self.layout or own
             yield finding
-        elif not run.trainer_json:
+        elif not self.run.trainer_json:
             yield skipped(Check.LAYOUT, "no model to compare", "give --model MODULE:FUNCTION")
 
-    def _of_pings(
-        self, leader: contact.Leader, run: RunSettings, step_s: float | None
-    ) -> Iterator[Finding]:
+    def _of_pings(self, leader: Leader) -> Iterator[Finding]:
+        answer = None
         try:
             pings = leader.client.pings()
         except DilocoError as error:
             yield from (_unmeasured(x, error) for x in (Check.CLOCK, Check.ROUND_TRIP))
         else:
-            self.answer = pings.answer
+            answer = pings.answer
             yield check_clock(pings)
-            yield check_round_trip(pings.round_trip_s, run, step_s)
-        caller = self.answer.caller if self.answer else ""
-        yield contact.check_protection(leader.client, caller, self.candidate.role)
-        yield contact.check_versions(leader.run, self.answer)
+            yield check_round_trip(pings.round_trip_s, self.run, self.step_s)
+        yield contact.check_protection(leader.client, answer.caller if answer else "", self.role)
+        yield contact.check_versions(leader.run, answer)
 
-    def _of_bandwidth(
-        self, way: Check, client: Client, run: RunSettings, step_s: float | None
-    ) -> Finding:
+    def _of_bandwidth(self, way: Check, client: Client) -> Finding:
         if not self.probe_s:
             return skipped(way, "--probe-seconds is 0")
         try:
@@ -251,8 +208,8 @@ class _Examination:
         except DilocoError as error:
             return _unmeasured(way, error)
         # The bandwidth requirement applies to a learner's link. A relay's carries as much.
-        layout = None if self.candidate.role is Role.SYNCHRONIZER else self.layout
-        return check_bandwidth(way, bytes_per_s, run, layout, step_s)
+        layout = None if self.role is Role.SYNCHRONIZER else self.layout
+        return check_bandwidth(way, bytes_per_s, self.run, layout, self.step_s)
 
 
 def _unmeasured(check: Check, error: DilocoError) -> Finding:
@@ -263,9 +220,6 @@ def _unmeasured(check: Check, error: DilocoError) -> Finding:
     return Finding(check, f"the probe failed: {error.message}").fail(
         Reason.UNAVAILABLE, "check the MTU of the path, and proxies that buffer or cut streams"
     )
-
-
-# Checks clock skew, round-trip time and bandwidth against the run's requirements.
 
 
 def check_clock(pings: Pings) -> Finding:

@@ -1,14 +1,17 @@
 """Checks that this machine has the fleet's data and model layout."""
 
+import contextlib
+import pkgutil
+import sys
 import time
 from collections.abc import Callable, Collection
 from pathlib import Path
-from typing import Final
+from typing import Final, cast
 
 import torch
 from torch import nn
 
-from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.layout import Layout, first_difference, layout_in
 from decoupled_diloco.rpc.wire import tensors_from
 from decoupled_diloco.settings import RunSettings
@@ -90,3 +93,25 @@ def _shapes_only(factory: Factory) -> nn.Module:
         for name, parameter in list(module.named_parameters(recurse=False, remove_duplicate=False)):
             setattr(module, name, stand_ins[parameter])
     return model
+
+
+def build_named(name: str) -> nn.Module:
+    """Calls ``MODULE:FUNCTION``, importing as ``python -m`` does. Its output goes to stderr."""
+    sys.path.insert(0, "")
+    try:
+        with contextlib.redirect_stdout(sys.stderr):
+            return _imported(name)()
+    finally:
+        sys.path.remove("")
+
+
+def _imported(name: str) -> Factory:
+    try:
+        with torch.device("cpu"):  # not the meta device, which is only for the model
+            return cast("Factory", pkgutil.resolve_name(name))
+    except (Exception, SystemExit) as error:  # a script that parses the doctor's arguments exits
+        raise UsageError(
+            Reason.CONFIG_INVALID,
+            f"importing {name} raises {error!r}; give --model MODULE:FUNCTION, and keep what the "
+            'module runs as a script under `if __name__ == "__main__":`',
+        ) from error

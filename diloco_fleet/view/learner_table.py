@@ -13,7 +13,6 @@ from rich.text import Text
 
 from decoupled_diloco.text import printable
 from decoupled_diloco.v1 import admin_pb2
-from diloco_fleet.admin.status import loss_text
 
 _STATE_STYLES: Final = {
     "live": "green", "expected": "yellow", "disconnected": "yellow", "gone": "red", "left": "dim",
@@ -23,31 +22,19 @@ HAS_LEFT: Final = ("left", "drained")
 _AWAY: Final = (*HAS_LEFT, "gone", "disconnected")
 _MAX_AWAY: Final = 32
 """A run remembers every id. Thousands of rows would bury the others, and take seconds to draw."""
-_NUMBERS: Final = (
-    "step",
-    "loss",
-    "tokens/s",
-    "behind",
-    "up",
-    "down",
-    "merged",
-    "in model",
-    "restarts",
-    "release",
-)
-_LEAST_FIRST: Final = (
-    "down",
-    "up",
-    "release",
-    "tokens/s",
-    "merged",
-    "behind",
-    "in model",
-    "restarts",
-    "loss",
-    "step",
-)
-"""The order in which columns are dropped on a narrow terminal."""
+_NUMBERS: Final = {
+    "step": 10,
+    "loss": 9,
+    "tokens/s": 4,
+    "behind": 6,
+    "up": 2,
+    "down": 1,
+    "merged": 5,
+    "in model": 7,
+    "restarts": 8,
+    "release": 3,
+}
+"""The worth of each column. A narrow terminal drops those of the least."""
 _UNBOUNDED: Final = 100_000
 
 
@@ -66,19 +53,15 @@ class LearnerTable:
     processes: Mapping[str, tuple[str, int]]
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
-        shown = list(_NUMBERS)
-        leave = list(_LEAST_FIRST)
+        shown = dict(_NUMBERS)
         if not any(restarts for _, restarts in self.processes.values()):
-            leave.sort(key=lambda name: name != "restarts")  # the column is empty
+            shown["restarts"] = 0  # The column is empty.
         if not any(x.HasField("merged_share") for x in self.status.learners):
-            shown.remove("in model")
-            leave.remove("in model")
-        releases = {x.release for x in self.status.learners} - {""}
-        if not releases:
-            shown.remove("release")
-            leave.remove("release")
+            del shown["in model"]
+        if not (releases := {x.release for x in self.status.learners} - {""}):
+            del shown["release"]
         elif len(releases) > 1:  # It shows how far an upgrade is.
-            leave.sort(key=lambda name: name == "release")
+            shown["release"] = max(shown.values()) + 1
         away = [x for x in self.status.learners if x.state in _AWAY]
         unwatched = (x for x in away if x.learner_id not in self.processes)
         earlier = sorted(unwatched, key=lambda x: x.heard_seconds_ago)[_MAX_AWAY:]
@@ -86,8 +69,8 @@ class LearnerTable:
         known = {x.learner_id: x for x in self.status.learners if x.learner_id not in hidden}
         table = self._table(known, shown)
         wide = options.update(max_width=_UNBOUNDED)
-        while leave and Measurement.get(console, wide, table).maximum > options.max_width:
-            shown.remove(leave.pop(0))
+        while shown and Measurement.get(console, wide, table).maximum > options.max_width:
+            del shown[min(shown, key=shown.__getitem__)]
             table = self._table(known, shown)
         yield table
         if counts := Counter(x.state for x in earlier):
@@ -134,9 +117,10 @@ def shown_state(learner: admin_pb2.LearnerStatus) -> str:
 def _numbers(learner: admin_pb2.LearnerStatus, restarts: int) -> dict[str, str | Text]:
     """Returns the cells of a learner's row by column name."""
     rest = learner.dropped + learner.refused
+    loss_form = ".3f" if 0.01 <= abs(learner.recent_loss) < 1e5 else ".3g"
     return {
         "step": f"{learner.local_step:,}",
-        "loss": loss_text(learner.recent_loss) if learner.HasField("loss") else "-",
+        "loss": format(learner.recent_loss, loss_form) if learner.HasField("loss") else "-",
         "tokens/s": f"{learner.tokens_per_second:,.0f}",
         # A learner that has left no longer applies updates.
         "behind": "-" if learner.state in HAS_LEFT else str(learner.versions_behind),

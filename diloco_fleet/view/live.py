@@ -1,10 +1,11 @@
 """Renders the live view of a fleet for a terminal."""
 
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+import math
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import Final
 
-from rich.console import Group, RenderableType
+from rich.console import Console, ConsoleOptions, Group, RenderableType, RenderResult
 from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
@@ -12,25 +13,33 @@ from rich.text import Text
 from decoupled_diloco.config.fields import with_unit
 from decoupled_diloco.config.spellings import TOKENS
 from decoupled_diloco.v1 import admin_pb2
+from decoupled_diloco.values.curves import rank_name
 from diloco_fleet.admin.status import LEADING, Seen, duration, find_leader, wait_text
 from diloco_fleet.report.data_ledger import is_stream, source_label
 from diloco_fleet.run_files import FleetFile
-from diloco_fleet.view.curve_lines import split_curves
 from diloco_fleet.view.learner_table import LearnerTable, literal, natural, size
 from diloco_fleet.view.warning_lines import warning_lines
 
 _ASKING: Final = ("collecting", "suspended", "grace")
 """Round states in which more learners may be pulled, so the target is at least the quorum."""
 _RUNNING: Final = ("", "running")
-_MAX_LISTED_SHARDS: Final = 8
+_MAX_SHOWN: Final = 8
 
 _LOOKS: Final = {
     "healthy": ("healthy", "green"),
     "degraded": ("needs attention", "yellow"),
     "stalled": ("needs attention", "red"),
 }
+_LEGEND: Final = (
+    "up, down, merged: in this term   merged: contributions (-N pushes not merged)   behind: "
+    "fragments with an update not yet applied   in model: the merged share of its work"
+)
 
-_MAX_SHOWN: Final = 8
+_BARS: Final = "▁▂▃▄▅▆▇█"
+_MAX_EVALUATIONS: Final = 5
+
+Named = Sequence[tuple[str, Sequence[admin_pb2.CurvePoint]]]
+"""Curves with their titles. Each has at least one point."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -53,7 +62,7 @@ class Scene:
     phase: str = ""
     status: admin_pb2.GetStatusResponse | None = None
     away_s: float = 0.0
-    processes: Mapping[str, tuple[str, int]] | None = None
+    processes: Mapping[str, tuple[str, int]] = field(default_factory=dict)
     synchronizers: Sequence[Seen] = ()
     pages: Sequence[str] = ()
 
@@ -77,46 +86,46 @@ def render(scene: Scene) -> RenderableType:
     status = scene.status
     if status is None:
         waiting = Text("waiting for the synchronizer to answer", style="dim")
-        return Group(_headline(scene), waiting, process_table(scene.processes or {}))
+        return Group(_headline(scene), waiting, process_table(scene.processes))
     parts: list[RenderableType] = [_headline(scene), _progress(status, scene.time_left)]
     # An old answer says nothing about the present.
     if status.HasField("health") and not scene.missed:
-        parts.append(render_health(status.health))
-    losses, further_curves = split_curves(status.curves)
-    parts.append(losses)
-    parts.append(LearnerTable(status, scene.processes or {}))
+        title, style = _LOOKS.get(status.health.state, (status.health.state, ""))
+        parts.append(literal(f"{title}: {status.health.message}", style))
+    training: Named = [("training loss", status.curves.losses)] if status.curves.losses else []
+    evaluations = rank_evaluations(status.curves)
+    parts.append(_CurveLines([*training, *evaluations[:1]]))
+    parts.append(LearnerTable(status, scene.processes))
     parts += [literal(line, "yellow") for line in warning_lines(status)]
-    parts.append(further_curves)
-    parts += [literal(line) for line in leadership_lines(scene.synchronizers)]
-    parts += [literal(line) for line in shard_lines(status.shards)]
-    parts += [literal(line) for line in _other_shard_lines(status, scene.synchronizers)]
+    parts.append(_CurveLines(evaluations[1:_MAX_EVALUATIONS]))
+    if num_more := len(evaluations[_MAX_EVALUATIONS:]):
+        parts.append(literal(f"the status page and `diloco report` have {num_more} more", "dim"))
+    parts += map(literal, leadership_lines(scene.synchronizers))
+    parts += map(literal, _all_shard_lines(status, scene.synchronizers))
     if scene.pages:
         parts.append(Text(pages_line(scene.pages)))
-    parts += [literal(site_line(site)) for site in status.sites]
-    parts += [literal(line) for line in _round_lines(status)]
+    parts += map(literal, (*map(site_line, status.sites), *_round_lines(status)))
     return Group(*parts)
 
 
 def shard_lines(shards: Sequence[admin_pb2.ShardStatus]) -> list[str]:
     """Describes each of a synchronizer's shards; of many, only the first that have a problem."""
     lines = [f"shard {i} at {x.address}: {shard_text(x)}" for i, x in enumerate(shards)]
-    if len(shards) <= _MAX_LISTED_SHARDS:
+    if len(shards) <= _MAX_SHOWN:
         return lines
     failing = [line for line, x in zip(lines, shards, strict=True) if is_failing(x) or x.slowdown]
     num_serving = len(shards) - sum(map(is_failing, shards))
     summary = f"{num_serving} of {len(shards)} synchronizer shards are serving"
-    return [summary, *failing[:_MAX_LISTED_SHARDS]]
+    return [summary, *failing[:_MAX_SHOWN]]
 
 
-def _other_shard_lines(
-    status: admin_pb2.GetStatusResponse, synchronizers: Sequence[Seen]
-) -> list[str]:
-    """Describes the shards of every synchronizer but the one whose status is shown."""
-    shown = [x.address for x in status.shards]
-    return [
+def _all_shard_lines(shown: admin_pb2.GetStatusResponse, others: Sequence[Seen]) -> list[str]:
+    """Describes the shards in the status that is shown, and then those of other synchronizers."""
+    own = [x.address for x in shown.shards]
+    return shard_lines(shown.shards) + [
         f"{'standby' if x.role != LEADING else 'leader'} {x.address}: {line}"
-        for x in synchronizers
-        if x.status is not None and [shard.address for shard in x.status.shards] != shown
+        for x in others
+        if x.status is not None and [shard.address for shard in x.status.shards] != own
         for line in shard_lines(x.status.shards)
     ]
 
@@ -253,63 +262,39 @@ def _data_unit(data: admin_pb2.DataStatus) -> str:
     return "batches" if has_stream else "samples"
 
 
-def _round_lines(status: admin_pb2.GetStatusResponse) -> list[str]:
-    pace = status.pace
-    lines = [
-        f"since the term began {duration(status.uptime_seconds)} ago: "
-        f"{', '.join(_totals(status.totals))}",
-        "up, down, merged: in this term   merged: contributions (-N pushes not merged)   behind: "
-        "fragments with an update not yet applied   in model: the merged share of its work",
-        f"quorum {status.quorum}   grace {pace.grace_seconds:.3f} s   inner step "
-        f"{pace.step_seconds:.3f} s",
-        *(["a fine-tuning: rounds are not flattened"] if status.is_fine_tuning else []),
-    ]
+def _round_lines(status: admin_pb2.GetStatusResponse) -> Iterator[str]:
+    totals = status.totals
+    participation = f"{totals.participation:.0%}" if totals.live else "-"
+    measured_h = f"{totals.measured_h:.1f}" if totals.measured_h > 0.0 else "-"
+    yield (
+        f"since the term began {duration(status.uptime_seconds)} ago: up {size(totals.bytes_up)}, "
+        f"down {size(totals.bytes_down)}, participation {participation}, measured H {measured_h}"
+    )
+    yield _LEGEND
+    pace = f"grace {status.pace.grace_seconds:.3f} s   inner step {status.pace.step_seconds:.3f} s"
+    yield f"quorum {status.quorum}   {pace}"
+    if status.is_fine_tuning:
+        yield "a fine-tuning: rounds are not flattened"
     for round_ in status.rounds:
         wanted = len(round_.pending) + len(round_.accepted)
         if round_.state in _ASKING:
             wanted = max(wanted, status.quorum)
         grace = f", grace {round_.grace_seconds:.3f} s" if round_.grace_seconds else ""
-        lines.append(
+        yield (
             f"round {round_.global_step} of fragment {round_.fragment}: {round_.state}, "
             f"{len(round_.accepted)} of {wanted} contributions{grace}"
         )
-    lines += data_lines(status)
-    reasons = [f"{x.learner_id} {x.last_reason}" for x in status.learners if x.last_reason]
-    if reasons:
-        lines.append(f"last refusals in this term: {', '.join(reasons)}")
-    lines += [
-        f"{x.learner_id} is left out: {x.quarantine}" for x in status.learners if x.quarantine
-    ]
-    lines += _snapshot_lines(status.snapshot)
-    lines += [wait_text(wait) for wait in status.waits]
-    return lines
-
-
-def _snapshot_lines(snapshot: admin_pb2.SnapshotStatus) -> list[str]:
-    """Describes the last snapshot and the learners it omits; empty before the first."""
-    if not snapshot.last:
-        return []
-    if snapshot.failure:
-        return [f"snapshot {snapshot.last} failed: {snapshot.failure}"]
-    out = [f"{name} ({why})" for name, why in sorted(snapshot.left_out.items())]
-    without = f", without {', '.join(out)}" if out else ""
-    return [f"snapshot {snapshot.last} is complete{without}"]
-
-
-def _totals(totals: admin_pb2.Totals) -> list[str]:
-    """Formats the totals of this term, with a dash for a value that is not known yet."""
-    return [
-        f"up {size(totals.bytes_up)}",
-        f"down {size(totals.bytes_down)}",
-        f"participation {totals.participation:.0%}" if totals.live else "participation -",
-        f"measured H {totals.measured_h:.1f}" if totals.measured_h > 0.0 else "measured H -",
-    ]
-
-
-def render_health(health: admin_pb2.RunHealth) -> Text:
-    """Returns the verdict's state and sentence, in the state's color."""
-    title, style = _LOOKS.get(health.state, (health.state, ""))
-    return literal(f"{title}: {health.message}", style)
+    yield from data_lines(status)
+    if reasons := [f"{x.learner_id} {x.last_reason}" for x in status.learners if x.last_reason]:
+        yield f"last refusals in this term: {', '.join(reasons)}"
+    for learner in (x for x in status.learners if x.quarantine):
+        yield f"{learner.learner_id} is left out: {learner.quarantine}"
+    if (snapshot := status.snapshot).last:
+        out = ", ".join(f"{name} ({why})" for name, why in sorted(snapshot.left_out.items()))
+        complete = f"is complete, without {out}" if out else "is complete"
+        outcome = f"failed: {snapshot.failure}" if snapshot.failure else complete
+        yield f"snapshot {snapshot.last} {outcome}"
+    yield from map(wait_text, status.waits)
 
 
 def site_line(site: admin_pb2.SiteStatus) -> str:
@@ -339,9 +324,7 @@ def data_lines(status: admin_pb2.GetStatusResponse) -> list[str]:
         largest = sorted(data.sources, key=lambda x: -x.share)
         lines.append(f"sources: {_join_first([*map(_source_text, largest)])}")
     num_fragments = max(len(status.versions), 1)
-    known = [x for x in status.learners if x.tokens_processed]
-    if known:
-        texts = [_learner_text(x, num_fragments) for x in known]
+    if texts := [_learner_text(x, num_fragments) for x in status.learners if x.tokens_processed]:
         lines.append(f"tokens trained / merged: {_join_first(texts)}")
     return lines
 
@@ -362,3 +345,36 @@ def _learner_text(learner: admin_pb2.LearnerStatus, num_fragments: int) -> str:
     if learner.data_stop:
         text += f" (sample {learner.data_position:,}, lease to {learner.data_stop:,})"
     return text
+
+
+@dataclass(frozen=True, slots=True)
+class _CurveLines:
+    """Renders each curve's first and newest value, with bars where the terminal has them."""
+
+    curves: Named
+
+    def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
+        width = max((len(name) for name, _ in self.curves), default=0)
+        for name, points in self.curves:
+            between = "->" if options.ascii_only else _bars([x.value for x in points])
+            newest = f"{points[-1].value:.5g} at global step {points[-1].global_step}"
+            yield literal(f"{name:<{width}}  {points[0].value:.5g} {between} {newest}")
+
+
+def rank_evaluations(curves: admin_pb2.Curves) -> Named:
+    """Returns the evaluations, with the losses first."""
+    ranked = sorted(curves.evaluations, key=lambda x: rank_name(x.name))
+    return [(f"evaluation {x.name}", x.points) for x in ranked if x.points]
+
+
+def _bars(values: Sequence[float]) -> str:
+    """Draws one bar for each value, and a question mark for one that is not finite."""
+    finite = [x / 2 for x in values if math.isfinite(x)]  # The halves' range cannot overflow.
+    low = min(finite, default=0.0)
+    high = max(finite, default=0.0)
+    return "".join(
+        _BARS[round((x / 2 - low) / (high - low or 1.0) * (len(_BARS) - 1))]
+        if math.isfinite(x)
+        else "?"
+        for x in values
+    )

@@ -1,11 +1,9 @@
 """Reads a run for a report or a comparison, from its files or from its leader."""
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import closing, contextmanager
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
-from typing import NamedTuple
 
 from decoupled_diloco import presence
 from decoupled_diloco.errors import DilocoError, Reason
@@ -18,50 +16,34 @@ from diloco_fleet.report.evidence import Evidence, curve_files, from_folder, fro
 from diloco_fleet.run_files import RunFiles, is_running
 
 
-class RunReader(NamedTuple):
-    """Each call reads the run anew.
-
-    Attributes:
-        evidence: returns all that is known.
-        curves: returns only the curves, and whether they are known to be final.
-    """
-
-    evidence: Callable[[], Evidence]
-    curves: Callable[[], tuple[Curves, bool]]
-
-
 @contextmanager
-def open_run(place: Place, flags: Mapping[str, object]) -> Iterator[RunReader]:
-    """Yields the reader of the run at a place. Raises as `open_target`."""
+def open_run(place: Place, flags: Mapping[str, object]) -> Iterator[Path | StatusClient]:
+    """Yields the folder of the run at a place, or else its hub. Raises as `open_target`."""
     if isinstance(place, Path):
-        yield RunReader(partial(from_folder, place), partial(_stored_curves, RunFiles(place)))
+        yield place
         return
-    with (
-        open_target(flags, place) as target,
-        closing(StatusClient(target.address, target.security)) as client,
-    ):
-        yield RunReader(partial(_served_evidence, client), partial(_served_curves, client))
+    with open_target(flags, place) as target, closing(target.connect()) as client:
+        yield client
 
 
-def _stored_curves(files: RunFiles) -> tuple[Curves, bool]:
-    has_ended = presence.is_file(files.config) and not is_running(files)
-    return read_curves(curve_files(files.root)), has_ended
+def read_evidence(run: Path | StatusClient) -> Evidence:
+    """Returns all that is known of a run now. Raises as `from_folder`, or UNAVAILABLE."""
+    if isinstance(run, Path):
+        return from_folder(run)
+    status = _ask_leader(run)
+    known = from_hub(curves_from(status.curves), status.run_id)
+    if status.health.state == "stalled":
+        problems = (f"the run is stalled: {status.health.message}",)
+        known = replace(known, metrics=replace(known.metrics, problems=problems))
+    return known if status.state == "complete" else replace(known, outcome="running")
 
 
-def _served_evidence(client: StatusClient) -> Evidence:
-    status = _ask_leader(client)
-    run = from_hub(curves_from(status.curves), status.run_id)
-    if status.state != "complete":
-        run = replace(run, outcome="running")
-    if status.health.state != "stalled":
-        return run
-    problems = (f"the run is stalled: {status.health.message}",)
-    return replace(run, metrics=replace(run.metrics, problems=problems))
-
-
-def _served_curves(client: StatusClient) -> tuple[Curves, bool]:
-    """They are final once each evaluation is that of the last step."""
-    status = _ask_leader(client)
+def poll_curves(run: Path | StatusClient) -> tuple[Curves, bool]:
+    """Returns only the curves, and whether they are known to be final."""
+    if isinstance(run, Path):
+        has_ended = presence.is_file(RunFiles(run).config) and not is_running(RunFiles(run))
+        return read_curves(curve_files(run)), has_ended
+    status = _ask_leader(run)
     curves = curves_from(status.curves)
     steps = {curve[-1].global_step for curve in curves.evaluations.values()}
     return curves, status.state == "complete" and steps <= {status.global_step}

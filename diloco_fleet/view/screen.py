@@ -1,17 +1,30 @@
-"""Output for the live view: a table that is redrawn, or periodic plain lines."""
+"""Shows a fleet while it runs: as a table that is redrawn, or as periodic plain lines."""
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, suppress
+from dataclasses import dataclass, field, replace
 from typing import Final
 
 from rich.console import Console
 from rich.live import Live
 
+from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.text import printable
-from diloco_fleet.admin.status import duration, wait_text
-from diloco_fleet.view.curve_lines import rank_evaluations
+from diloco_fleet.admin.status import Layout, Snapshot, duration, wait_text
+from diloco_fleet.admin.target import Target
+from diloco_fleet.run_files import FleetFile
 from diloco_fleet.view.learner_table import HAS_LEFT
-from diloco_fleet.view.live import Scene, leadership_lines, measure_progress, render, shown_phase
+from diloco_fleet.view.live import (
+    Scene,
+    leadership_lines,
+    measure_progress,
+    process_states,
+    rank_evaluations,
+    render,
+    shown_phase,
+)
+from diloco_fleet.view.warning_lines import WarningFeed
 
 TABLE_INTERVAL_S: Final = 0.5
 LINE_INTERVAL_S: Final = 10.0
@@ -19,49 +32,37 @@ LINE_INTERVAL_S: Final = 10.0
 _WIDTH: Final = 100 - len("00:00:00 ")
 
 
-class TableScreen:
+class TableScreen(Live):
     """A table at the bottom of a terminal; messages scroll above it."""
 
-    def __init__(self, console: Console) -> None:
-        self._console = console
-        self._live = Live(console=console, auto_refresh=False, transient=False)
-        self._due = 0.0
-
-    def __enter__(self) -> TableScreen:
-        self._live.start()
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self._live.stop()
+    _due = 0.0
 
     def show(self, message: str) -> None:
         """Shows a message above the table."""
-        self._console.print(printable(message), markup=False, emoji=False, highlight=False)
+        self.console.print(printable(message), markup=False, emoji=False, highlight=False)
 
     def tick(self, scene: Callable[[], Scene]) -> None:
         """Redraws the table about twice a second."""
         if time.monotonic() >= self._due:
             self._due = time.monotonic() + TABLE_INTERVAL_S
-            self._live.update(render(scene()), refresh=True)
+            self.update(render(scene()), refresh=True)
 
 
-class LineScreen:
+@dataclass
+class LineScreen(AbstractContextManager["LineScreen"]):
     """Writes timestamped plain lines. A closed pipe does not stop the fleet."""
 
-    def __init__(self, write: Callable[[str], None]) -> None:
-        self._write = write
-        self._notes: list[str] = []
-        self._due = 0.0
-
-    def __enter__(self) -> LineScreen:
-        return self
+    write: Callable[[str], None]
+    _notes: Sequence[str] = ()
+    _due: float = 0.0
 
     def __exit__(self, *_: object) -> None:
         return
 
     def show(self, message: str) -> None:
         """Writes a message."""
-        self._write_stamped(printable(message))
+        with suppress(BrokenPipeError):
+            self.write(f"{time.strftime('%H:%M:%S')} {printable(message)}")
 
     def tick(self, scene: Callable[[], Scene]) -> None:
         """Writes the progress when the interval is over, and the notes that have changed."""
@@ -71,14 +72,8 @@ class LineScreen:
         current = scene()
         notes = note_lines(current)
         for line in (progress_line(current), *(x for x in notes if x not in self._notes)):
-            self._write_stamped(line)
+            self.show(line)
         self._notes = notes
-
-    def _write_stamped(self, text: str) -> None:
-        try:
-            self._write(f"{time.strftime('%H:%M:%S')} {text}")
-        except BrokenPipeError:
-            self._write = lambda _: None
 
 
 Screen = TableScreen | LineScreen
@@ -87,11 +82,8 @@ Screen = TableScreen | LineScreen
 def open_screen(console: Console, write: Callable[[str], None]) -> Screen:
     """Returns a table where the console is a terminal that can show one, lines elsewhere."""
     if console.is_terminal and not console.is_dumb_terminal:
-        return TableScreen(console)
+        return TableScreen(console=console, auto_refresh=False)
     return LineScreen(write)
-
-
-# Describes a fleet for a log, as one line of progress and notes on lines of their own.
 
 
 def progress_line(scene: Scene) -> str:
@@ -153,3 +145,53 @@ def note_lines(scene: Scene) -> list[str]:
 
 def _join(parts: list[str]) -> str:
     return " | ".join(filter(None, parts))
+
+
+def describe_layout(layout: Layout, planned: RunSettings) -> str:
+    """Returns the model's size and H, and what the first join has changed along with H."""
+    text = (
+        f"the model has {layout.num_parameters:,} parameters in {layout.num_fragments} "
+        f"fragments, each merged every H = {layout.sync_interval} inner steps"
+    )
+    if layout.sync_interval == planned.sync_interval:
+        return text
+    text += f" instead of {planned.sync_interval}"
+    if layout.codecs != (planned.codec_up, planned.codec_down):
+        text += ", with {} up and {} down".format(*layout.codecs)
+    return f"{text}; the synchronizer's log says why"
+
+
+@dataclass(frozen=True)
+class Director:
+    """Combines successive answers of the synchronizers with what the supervisor knows.
+
+    Attributes:
+        target: the fleet.
+        supervised: returns what its supervisor knows; None if it has none.
+    """
+
+    target: Target
+    supervised: Callable[[], FleetFile | None]
+    _warnings: WarningFeed = field(default_factory=WarningFeed)
+
+    def show(self, snapshot: Snapshot, screen: Screen) -> None:
+        """Shows new warnings, and updates the screen if that is due."""
+        for line in self._warnings.news(snapshot.status):
+            screen.show(line)
+        screen.tick(lambda: self.scene(snapshot))
+
+    def scene(self, snapshot: Snapshot) -> Scene:
+        """Returns the current scene."""
+        named = self.target.named
+        status = snapshot.status
+        fleet = self.supervised()
+        return Scene(
+            run_id=fleet.run_id if fleet else status.run_id if status else "",
+            address=named(self.target.address),
+            phase=fleet.state if fleet else "",
+            status=status,
+            away_s=snapshot.away_s,
+            processes=process_states(fleet) if fleet else {},
+            synchronizers=[replace(x, address=named(x.address)) for x in snapshot.synchronizers],
+            pages=fleet.pages if fleet else (),
+        )

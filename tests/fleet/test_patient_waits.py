@@ -8,7 +8,7 @@ import pytest
 
 from decoupled_diloco.errors import DilocoError
 from decoupled_diloco.v1 import admin_pb2
-from diloco_fleet.admin import operator_client, snapshots
+from diloco_fleet.admin import operator_client
 from diloco_fleet.local import supervisor
 
 
@@ -18,7 +18,6 @@ def test_snapshot_waits_while_files_are_written_unless_it_has_a_timeout(
 ):
     polls = []
     clock = SimpleNamespace(monotonic=lambda: 100.0 * len(polls), sleep=polls.append)
-    monkeypatch.setattr(snapshots, "time", clock)
     monkeypatch.setattr(operator_client, "time", clock)
 
     def status():
@@ -26,7 +25,7 @@ def test_snapshot_waits_while_files_are_written_unless_it_has_a_timeout(
         return admin_pb2.GetStatusResponse(global_step=len(polls), snapshot=pending)
 
     with pytest.raises(DilocoError, match="did not complete"):
-        snapshots.wait_for_snapshot(SimpleNamespace(status=status), "1.5", timeout_s, print)
+        operator_client.wait_for_snapshot(SimpleNamespace(status=status), "1.5", timeout_s, print)
     assert clock.monotonic() == ends_at
 
 

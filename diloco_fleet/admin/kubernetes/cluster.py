@@ -2,7 +2,7 @@
 
 import base64
 import json
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any, Final
 from urllib.parse import quote
@@ -21,7 +21,6 @@ FLEET: Final = "app.kubernetes.io/part-of=decoupled-diloco"
 ROLE: Final = "app.kubernetes.io/component"
 """The label that names the role of a pod."""
 
-_COMMAND_S: Final = 30.0
 _GROUPS: Final = {
     "statefulsets": "apps",
     "jobs": "batch",
@@ -38,7 +37,7 @@ def open_cluster(namespace: str, context: str = "") -> Cluster:
     Raises:
         UsageError: ENGINE_UNAVAILABLE if no cluster is reachable. The message names the cause.
     """
-    cluster = Cluster(Kubectl(namespace, context), namespace, context)
+    cluster = Cluster(namespace, context)
     try:
         cluster.may("get pods")
     except DilocoError as error:
@@ -48,31 +47,17 @@ def open_cluster(namespace: str, context: str = "") -> Cluster:
     return cluster
 
 
-class Cluster:
+class Cluster(Kubectl):
     """The objects of a namespace, and the nodes.
 
     Every method may raise DilocoError: TARGET_NOT_FOUND, ENGINE_UNAVAILABLE, or FAULT_IMPOSSIBLE
     with the cluster's message.
-
-    Args:
-        kubectl: reaches the cluster, and is closed with it.
-        namespace: the fleet's namespace.
-        context: the name of its kubeconfig context; empty for the current one.
     """
-
-    def __init__(self, kubectl: Kubectl, namespace: str, context: str = "") -> None:
-        self.kubectl = kubectl
-        self.namespace = namespace
-        self.context = context
 
     @property
     def where(self) -> str:
         """The namespace and its context, for messages."""
-        return self._in_context(f"namespace {self.namespace}")
-
-    def close(self) -> None:
-        """Ends kubectl."""
-        self.kubectl.close()
+        return self.in_context(f"namespace {self.namespace}")
 
     # -- reading ----------------------------------------------------------------------------------
 
@@ -103,6 +88,14 @@ class Cluster:
         with may_be_gone():
             data = self.call("GET", f"secrets/{name}").get("data") or {}
         return {key: base64.b64decode(value) for key, value in data.items()}
+
+    def last_output(self, pod: str) -> str:
+        """Returns the end of a learner's log, or why that cannot be read."""
+        path = f"/api/v1/namespaces/{self.namespace}/pods/{pod}/log?container=learner&tailLines=20"
+        try:
+            return self.request(f"the log of {pod}", "GET", path).decode(errors="replace")
+        except DilocoError as error:
+            return error.message
 
     def may(self, right: str) -> bool:
         """Whether the credentials permit ``VERB RESOURCE [NAME]``, as in ``create pods/exec``."""
@@ -177,25 +170,6 @@ class Cluster:
             return self.call("PUT", f"leases/{lease['metadata']['name']}", lease)
         return self.call("POST", "leases", lease)
 
-    # -- inside a pod -----------------------------------------------------------------------------
-
-    def execute(self, pod: str, container: str, command: Sequence[str]) -> tuple[int | None, str]:
-        """Runs a command in a container, and returns its exit code and output as `Kubectl.run`.
-
-        Raises:
-            DilocoError: TARGET_NOT_FOUND also if the container is not running.
-        """
-        arguments = ("exec", pod, f"--container={container}", "--", *command)
-        return self.kubectl.run(self._in_context(f"pod {pod}"), *arguments, timeout_s=_COMMAND_S)
-
-    def last_output(self, pod: str) -> str:
-        """Returns the end of a learner's log, or why that cannot be read."""
-        path = f"/api/v1/namespaces/{self.namespace}/pods/{pod}/log?container=learner&tailLines=20"
-        try:
-            return self.kubectl.request(f"the log of {pod}", "GET", path).decode(errors="replace")
-        except DilocoError as error:
-            return error.message
-
     # -- calls ------------------------------------------------------------------------------------
 
     def items(self, resource: str, selector: str = "") -> list[Object]:
@@ -208,12 +182,9 @@ class Cluster:
         scope = "" if resource in _OUTSIDE_NAMESPACES else f"namespaces/{self.namespace}/"
         api = f"apis/{_GROUPS[resource]}" if resource in _GROUPS else "api"
         url = quote(f"/{api}/v1/{scope}{path}")
-        answer = self.kubectl.request(self._in_context(path), method, f"{url}?{query}", body)
+        answer = self.request(self.in_context(path), method, f"{url}?{query}", body)
         found: Object = json.loads(answer)
         return found
-
-    def _in_context(self, what: str) -> str:
-        return f"{what} of context {self.context}" if self.context else what
 
 
 @contextmanager

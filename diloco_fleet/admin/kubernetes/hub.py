@@ -15,7 +15,7 @@ from diloco_fleet.admin.kubernetes.cluster import (
     name_of,
     open_cluster,
 )
-from diloco_fleet.admin.kubernetes.forward import Forward
+from diloco_fleet.admin.kubernetes.kubectl import Forward
 
 _RIGHTS: Final = ("list pods", "get pods", "create pods/portforward")
 _OPERATOR: Final = "operator-tls"
@@ -60,9 +60,12 @@ def forward_synchronizers(
             continue
         hubs += [cluster] if ports else []
         for pod, port in ports.items():
-            forwards[stack.enter_context(Forward(cluster.kubectl, pod, port))] = pod
+            forwards[stack.enter_context(Forward(cluster, pod, port))] = pod
     if not forwards:
-        raise failures[0] if failures else _not_found(namespace, contexts)
+        where = f"context {' or '.join(contexts)}" if contexts else "the current context"
+        remedy = "give the hub's --context and the fleet's --namespace"
+        why = f"namespace {namespace} of {where} has no synchronizer; {remedy}"
+        raise failures[0] if failures else UsageError(Reason.RUN_NOT_FOUND, why)
     # A refused port forward would look like a synchronizer that does not answer.
     refusals = [
         f"{pod} cannot be reached: {why}" for x, pod in forwards.items() if (why := x.wait())
@@ -93,12 +96,3 @@ def _synchronizer_ports(cluster: Cluster) -> dict[str, int]:
         raise UsageError(Reason.PERMISSION_DENIED, why)
     pods = cluster.pods(f"{FLEET},{ROLE}=synchronizer")
     return {name_of(pod): grpc_port(pod) for pod in pods}
-
-
-def _not_found(namespace: str, contexts: Sequence[str]) -> UsageError:
-    where = f"context {' or '.join(contexts)}" if contexts else "the current context"
-    return UsageError(
-        Reason.RUN_NOT_FOUND,
-        f"namespace {namespace} of {where} has no synchronizer; give the hub's --context and the "
-        "fleet's --namespace",
-    )

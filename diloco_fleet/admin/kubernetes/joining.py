@@ -13,7 +13,7 @@ from decoupled_diloco.errors import UsageError
 from decoupled_diloco.security.certificates import KeyPair, load_certificate
 from decoupled_diloco.security.codes import new_code, parse_code
 from diloco_fleet.admin.kubernetes.cluster import Cluster, Object
-from diloco_fleet.admin.kubernetes.release import Release
+from diloco_fleet.admin.kubernetes.project import Release
 from diloco_fleet.admin.kubernetes.waiting import Waiter
 
 _SERVICES: Final = ("synchronizer-0", "synchronizer-1")
@@ -41,13 +41,27 @@ def joining_values(hub: Release, site: Release, waiter: Waiter) -> Object:
     what = f"the caretaker to fill Secret authority in {hub.cluster.where}"
     files = waiter.until(partial(hub.cluster.secret, "authority"), what)
     run_id = hub.cluster.call("GET", "configmaps/run")["data"]["DILOCO_RUN_ID"]
-    code = partial(_code, KeyPair(files["ca.crt"], files["ca.key"]), run_id, addresses)
+    authority = KeyPair(files["ca.crt"], files["ca.key"])
     kept = site.cluster.secret("join")
-    values["hub"]["code"] = code(kept.get("code"), "", ())
+
+    def code(key: str, relay: str = "", hosts: Sequence[str] = ()) -> str:
+        """Returns the kept code if it still fits, so that a datacenter has only one to revoke."""
+        with suppress(UsageError):
+            old = parse_code(kept.get(key, b"").decode(errors="replace"))
+            signer = load_certificate(authority.cert, "Secret authority").parsed
+            is_ours = (old.fingerprint, old.run_id) == (signer.fingerprint(SHA256()), run_id)
+            if is_ours and {*hosts} <= {*load_certificate(old.unpack(signer).cert, "code").hosts}:
+                return str(old)
+        dialled = [f"{host}:{_PORT}" for host in addresses]
+        now = datetime.now(UTC)
+        new = new_code(authority, run_id, dialled, now=now, days=math.inf, relay=relay, hosts=hosts)
+        return str(new)
+
+    values["hub"]["code"] = code("code")
     if site.value("relay.enabled"):
         count = site.value("relay.replicas") or 1
         hosts = [f"relay-{site.datacenter}-{index}" for index in range(count)]
-        values["hub"]["relayCode"] = code(kept.get("relay-code"), site.datacenter, hosts)
+        values["hub"]["relayCode"] = code("relay-code", site.datacenter, hosts)
     return values
 
 
@@ -58,28 +72,6 @@ def _address(cluster: Cluster, name: str) -> str:
         return str(service["spec"].get("clusterIP", ""))
     [first, *_] = service.get("status", {}).get("loadBalancer", {}).get("ingress") or [{}]
     return str(first.get("hostname") or first.get("ip", ""))
-
-
-def _code(  # noqa: PLR0917
-    authority: KeyPair,
-    run_id: str,
-    addresses: Sequence[str],
-    kept: bytes | None,
-    relay: str,
-    hosts: Sequence[str],
-) -> str:
-    """Returns the kept code if it still fits, so that a datacenter has only one to revoke."""
-    with suppress(UsageError):
-        code = parse_code((kept or b"").decode(errors="replace"))
-        signer = load_certificate(authority.cert, "Secret authority").parsed
-        is_ours = (code.fingerprint, code.run_id) == (signer.fingerprint(SHA256()), run_id)
-        if is_ours and {*hosts} <= {*load_certificate(code.unpack(signer).cert, "code").hosts}:
-            return str(code)
-    dialled = [f"{host}:{_PORT}" for host in addresses]
-    now = datetime.now(UTC)
-    return str(
-        new_code(authority, run_id, dialled, now=now, days=math.inf, relay=relay, hosts=hosts)
-    )
 
 
 def supply_standby(hub: Release, site: Release, waiter: Waiter) -> None:

@@ -24,14 +24,8 @@ from typing import ClassVar, Final
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.security.credentials import PLAINTEXT, Security
-from diloco_fleet.admin.kubernetes.cluster import (
-    Cluster,
-    Object,
-    grpc_port,
-    is_over,
-    may_be_gone,
-)
-from diloco_fleet.admin.kubernetes.forward import Forward
+from diloco_fleet.admin.kubernetes.cluster import Cluster, Object, grpc_port, is_over, may_be_gone
+from diloco_fleet.admin.kubernetes.kubectl import Forward
 from diloco_fleet.admin.status import Seen
 from diloco_fleet.chaos.conductor import Begin
 from diloco_fleet.chaos.injector import Injector
@@ -172,7 +166,7 @@ class KubernetesInjector(Injector):
         """Returns the address of a local port that leads to a synchronizer."""
         pod = self._fleet.stable_pod(name)
         port = grpc_port(self._fleet.pod(name))
-        forward = self._stack.enter_context(Forward(self._fleet.cluster(name).kubectl, pod, port))
+        forward = self._stack.enter_context(Forward(self._fleet.cluster(name), pod, port))
         forward.wait()
         return forward.address
 

@@ -18,13 +18,8 @@ from datetime import UTC, datetime
 from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
-from diloco_fleet.admin.kubernetes.cluster import (
-    Cluster,
-    Object,
-    labels_of,
-    name_of,
-)
-from diloco_fleet.admin.kubernetes.errors import ConflictError
+from diloco_fleet.admin.kubernetes.cluster import Cluster, Object, labels_of, name_of
+from diloco_fleet.admin.kubernetes.kubectl import ConflictError
 from diloco_fleet.chaos.kubernetes.filters import remove_filter, running_filters
 from diloco_fleet.chaos.kubernetes.nodes import CORDONED, uncordon
 from diloco_fleet.chaos.kubernetes.partition import MARK

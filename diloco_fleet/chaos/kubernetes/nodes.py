@@ -10,13 +10,8 @@ from functools import partial
 from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason
-from diloco_fleet.admin.kubernetes.cluster import (
-    Cluster,
-    Object,
-    may_be_gone,
-    name_of,
-)
-from diloco_fleet.admin.kubernetes.errors import HeldUpError
+from diloco_fleet.admin.kubernetes.cluster import Cluster, Object, may_be_gone, name_of
+from diloco_fleet.admin.kubernetes.kubectl import HeldUpError
 from diloco_fleet.chaos.kubernetes.partition import MARK
 from diloco_fleet.chaos.undo import Keep
 

@@ -6,7 +6,7 @@ import pytest
 
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.security.identity import Role
-from diloco_fleet.admin.security_options import security_of
+from diloco_fleet.admin.target import security_of
 from tests.support.tls_files import Authority
 
 ADDRESS = "hub.example.org:50051"

@@ -160,7 +160,7 @@ def test_a_killed_trial_is_not_taken_for_the_old_values(project: Project, monkey
     before = project.hub.commands()
     project.edit(command=f"{GOOD} --hangs")
     with monkeypatch.context() as patch:
-        patch.setattr("diloco_fleet.admin.kubernetes.release.Release.restore", lambda *_: None)
+        patch.setattr("diloco_fleet.admin.kubernetes.project.Release.restore", lambda *_: None)
         project.fail("up", "--timeout=1")
     assert project.hub.commands() != before
     project.fail("up", "--timeout=1")

@@ -4,6 +4,7 @@ import io
 import json
 import math
 from contextlib import closing, nullcontext
+from dataclasses import replace
 
 import pytest
 from click.testing import CliRunner
@@ -14,10 +15,12 @@ from decoupled_diloco.storage.curve_files import encode_curves
 from decoupled_diloco.v1 import admin_pb2
 from decoupled_diloco.values.curves import Curves, Point
 from diloco_fleet.commands.report import command
-from diloco_fleet.report import curves as reported
+from diloco_fleet.report import plots as reported
 from diloco_fleet.report import trackers
+from diloco_fleet.report.text import summary_lines
 from diloco_fleet.view.live import Scene, render
 from diloco_fleet.view.screen import progress_line
+from tests.support.fleet.journals import report_from
 from tests.support.learner.published_kit import synchronizer
 
 NAME = "[red]$x^$:smile:"
@@ -69,9 +72,8 @@ def test_the_terminal_and_the_report_give_one_figure_for_one_step(loss, shown):
     Console(file=(terminal := io.StringIO()), width=140).print(render(scene))
     assert f" {shown} at global step 4" in terminal.getvalue()
     assert f"| loss {shown} |" in progress_line(scene)
-    assert (
-        f", {shown} at 4 " in dict(reported.curve_figures(reported.named(curves)))["training loss"]
-    )
+    report = replace(report_from(), newest_loss=max(curves.training))
+    assert f" {shown} at global step 4" in "\n".join(summary_lines(report))
 
 
 def test_trackers_get_each_point_once_and_all_again_after_a_restore(tmp_path, monkeypatch):

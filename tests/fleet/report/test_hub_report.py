@@ -14,7 +14,7 @@ from decoupled_diloco.errors import Reason
 from decoupled_diloco.storage.chronicle import Chronicle
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
-from diloco_fleet.report import curves
+from diloco_fleet.report import plots
 from learner_client import Learner
 from synchronizer_server.leader import chronicler
 from synchronizer_server.leader import curves as leader_curves
@@ -35,7 +35,7 @@ RECORDED = Path(__file__).parents[2] / "compatibility"
 def clock(tmp_path, monkeypatch):
     """The hub's wall clock, which only `train` and the tests advance."""
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(curves, "save_figure", lambda *_: None)
+    monkeypatch.setattr(plots, "save_figure", lambda *_: None)
     clock = SimpleNamespace(now=1000.0)
     monkeypatch.setattr(chronicler, "wall", lambda: clock.now)
     return clock

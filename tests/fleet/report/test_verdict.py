@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from decoupled_diloco.values.curves import Curves, Point
-from diloco_fleet.report import curves
+from diloco_fleet.report import plots
 from diloco_fleet.report.text import judge_run, markdown, summary_lines
 from tests.support.fleet.journals import account, mark, report_from
 from tests.support.messages import mentions
@@ -131,11 +131,11 @@ def test_the_fates_add_up_to_the_trained_tokens():
 
 def test_of_many_curves_the_loss_comes_first_and_none_is_lost(tmp_path, monkeypatch):
     many = Curves().with_evaluation(0, 0, {f"arc_{i}": 0.5 for i in range(511)} | {"loss": 2.0})
-    report = replace(HEALTHY, evaluations=curves.named(many))
+    report = replace(HEALTHY, evaluations=plots.named(many))
     assert len(summary_lines(report)) < 30
     assert markdown(report).index("arc_510") > markdown(report).index("<details>")
     figures = []
-    monkeypatch.setattr(curves, "save_figure", lambda figure, _: figures.append(figure))
-    curves.write_curves(many, tmp_path)
+    monkeypatch.setattr(plots, "save_figure", lambda figure, _: figures.append(figure))
+    plots.write_curves(many, tmp_path)
     assert (len(figures[0].axes), figures[0].axes[0].get_title()) == (12, "evaluation loss")
     assert len(json.loads((tmp_path / "curve_points.json").read_text())) == 512

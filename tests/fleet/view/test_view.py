@@ -9,10 +9,16 @@ from decoupled_diloco.rpc.plain import to_plain
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1 import admin_pb2
 from diloco_fleet.admin.status import Layout, duration
-from diloco_fleet.view.director import describe_layout
 from diloco_fleet.view.learner_table import LearnerTable, size
 from diloco_fleet.view.live import render
-from diloco_fleet.view.screen import LineScreen, TableScreen, note_lines, open_screen, progress_line
+from diloco_fleet.view.screen import (
+    LineScreen,
+    TableScreen,
+    describe_layout,
+    note_lines,
+    open_screen,
+    progress_line,
+)
 from tests.support.fleet.scenes import drawn, scene, status
 
 

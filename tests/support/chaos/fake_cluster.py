@@ -5,10 +5,10 @@ import json
 import ssl
 import threading
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 from urllib.parse import parse_qsl
 
 import pytest
@@ -16,7 +16,7 @@ import yaml
 from aiohttp import web
 
 from diloco_fleet.admin.kubernetes.cluster import Cluster
-from diloco_fleet.admin.kubernetes.errors import failure_of, refusal_of
+from diloco_fleet.admin.kubernetes.kubectl import failure_of, refusal_of
 from tests.support.chaos.fake_exec import Answer, NotRun, kubectl_says, respond
 from tests.support.chaos.fake_forward import forward
 from tests.support.programs import require
@@ -378,10 +378,12 @@ def _refusal(code: int, message: str) -> web.Response:
     return web.json_response({**status, "code": code, "message": message}, status=code)
 
 
-class FakeKubectl:
-    """Stands in for `Kubectl`, and asks a fake cluster in this process."""
+class FakeKubectl(Cluster):
+    """Asks a fake cluster in this process, in place of kubectl."""
 
-    def __init__(self, fake: FakeCluster) -> None:
+    def __init__(self, fake: FakeCluster, context: str) -> None:
+        self.namespace = NAMESPACE
+        self.context = context
         self._fake = fake
         self._lock = threading.Lock()
 
@@ -395,15 +397,14 @@ class FakeKubectl:
                 raise refusal_of(what, refused.status, str(refused).encode()) from None
             return json.dumps(found).encode()
 
-    def run(self, what: str, *arguments: str, timeout_s: float) -> tuple[int | None, str]:
-        _, pod, _, _, *command = arguments
+    def execute(self, pod: str, container: str, command: Sequence[str]) -> tuple[int | None, str]:
         answer: Answer = NotRun(f'pods "{pod}" not found')
         with self._lock:
             if pod in self._fake.objects["Pod"]:
-                answer = self._fake.execute(pod, command)
+                answer = self._fake.execute(pod, list(command))
         if not isinstance(answer, NotRun) and answer[0] == 0:
             return answer
-        return failure_of(what, kubectl_says(answer))[0], answer[1]
+        return failure_of(self.in_context(f"pod {pod}"), kubectl_says(answer))[0], answer[1]
 
     def close(self) -> None:
         """Has nothing to close."""
@@ -437,7 +438,7 @@ def serving(fake: FakeCluster, tls: ssl.SSLContext | None = None) -> Iterator[st
 @contextmanager
 def cluster_of(fake: FakeCluster, context: str = "") -> Iterator[Cluster]:
     """A cluster that asks a fake one."""
-    yield Cluster(cast("Any", FakeKubectl(fake)), NAMESPACE, context)
+    yield FakeKubectl(fake, context)
 
 
 @contextmanager

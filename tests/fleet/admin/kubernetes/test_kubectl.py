@@ -17,7 +17,7 @@ import pytest
 from benchmarks.harness.polling import wait_for
 from decoupled_diloco.errors import Reason, UsageError
 from diloco_fleet.admin.kubernetes.cluster import open_cluster
-from diloco_fleet.admin.kubernetes.forward import Forward
+from diloco_fleet.admin.kubernetes.kubectl import Forward
 from tests.support.chaos.fake_cluster import NAMESPACE, FakeCluster, kubeconfig
 from tests.support.messages import raises
 
@@ -51,7 +51,7 @@ def test_a_port_outlives_its_pod_and_ends_with_the_block(fake: FakeCluster) -> N
     with (
         socketserver.TCPServer(("127.0.0.1", 0), Shout) as server,
         closing(open_cluster(NAMESPACE)) as cluster,
-        Forward(cluster.kubectl, POD, 50051) as forward,
+        Forward(cluster, POD, 50051) as forward,
     ):
         assert forward.wait() == ""
         assert answer_at(forward.address) == b"", "the pod's port is closed, which ends kubectl"
@@ -63,7 +63,7 @@ def test_a_port_outlives_its_pod_and_ends_with_the_block(fake: FakeCluster) -> N
 
 def test_a_pod_that_does_not_run_is_named(fake: FakeCluster) -> None:
     fake.pod(POD)["status"]["phase"] = "Pending"
-    with closing(open_cluster(NAMESPACE)) as cluster, Forward(cluster.kubectl, POD, 1) as forward:
+    with closing(open_cluster(NAMESPACE)) as cluster, Forward(cluster, POD, 1) as forward:
         assert "Pending" in forward.wait()
 
 
