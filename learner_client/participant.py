@@ -560,7 +560,7 @@ class Participant(ABC):
             raise UsageError(
                 Reason.CONFIG_INVALID, f"batches_per_step is {batches_per_step}; at least 1"
             )
-        reader = self._position.loaders.add(loader, start, None, batches_per_step)
+        reader = self._position.add_reader(loader, start, None, batches_per_step)
         if set_epoch is not None:
             reader.epochs.set_epoch = set_epoch
         self._check_cursor(reader)

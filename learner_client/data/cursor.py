@@ -49,7 +49,8 @@ class LeasedCursor[T](Cursor[T]):
     """A cursor whose loader draws leased samples. The leader holds the position, so it has none.
 
     Args:
-        is_exhausted: returns whether the leases of the script's passes have run out.
+        is_exhausted: returns whether the loader has stopped because the leases of the script's
+            passes have run out, and not only at the end of an epoch.
         batches: the first epoch, if it has begun.
     """
 
@@ -73,7 +74,7 @@ class LeasedCursor[T](Cursor[T]):
                 return next(self._batches)
             except StopIteration:
                 self._batches = None
-                if self._has_ended():
+                if isinstance(self.loader, Iterator) or self._is_exhausted():
                     raise
         raise empty_loader_error()
 
@@ -81,10 +82,6 @@ class LeasedCursor[T](Cursor[T]):
         set_epoch(self.loader, self._next_epoch)
         self._next_epoch += 1
         return iter(self.loader)
-
-    def _has_ended(self) -> bool:
-        """Whether the loader has stopped for good, and not only at the end of an epoch."""
-        return isinstance(self.loader, Iterator) or self._is_exhausted()
 
     def restart(self) -> None:
         """Drops the loader's iterator. The next batch comes from a new one."""

@@ -179,12 +179,15 @@ class Division:
         self._num_ends = num_ends
         return items
 
+    def load(self, drawn: Iterable[Any]) -> Iterable[Any]:
+        """Returns the batches for items such as this division yields."""
+        if is_map_style(self.loader):
+            return inspection.with_sampler(self.loader, drawn)
+        return map(self.loader.__getitem__, drawn) if self.walker is None else drawn
+
     def load_head(self) -> Any:  # noqa: ANN401 - a batch
         """Returns the first batch, without a lease and without moving the loader."""
-        drawn = list(self.head) if self.is_grouped else self.head[0]
-        if is_map_style(self.loader):
-            return next(iter(inspection.with_sampler(self.loader, [drawn])))
-        return self.loader[drawn] if self.walker is None else drawn
+        return next(iter(self.load([list(self.head) if self.is_grouped else self.head[0]])))
 
     def begin_pass(self) -> None:
         """Forgets where the previous call of ``batches`` has ended."""
@@ -193,45 +196,28 @@ class Division:
 
 
 class DividedCursor[T](LeasedCursor[T]):
-    """Loads the batches that a `Division` draws."""
+    """Loads the batches that a `Division` draws. They end unless it only turns the epoch."""
 
-    def __init__(self, division: Division, is_exhausted: Callable[[], bool]) -> None:
-        super().__init__(division.loader, is_exhausted)
+    def __init__(self, division: Division) -> None:
+        super().__init__(division.loader, lambda: not division.has_turned)
         self.division = division
-        self._batch_loader: Iterable[Any] = division
-        if division.walker is None and not isinstance(division.loader, DataLoader):
-            self._batch_loader = _Listed(division)
-        elif is_map_style(division.loader):
-            self._batch_loader = inspection.with_sampler(division.loader, division)
+        self._batch_loader: Iterable[Any] = ()
         division.begin_pass()
 
     def _open_epoch(self) -> Iterator[T]:
-        if self.division.has_turned and isinstance(self._batch_loader, DataLoader):
-            self._batch_loader._iterator = None  # Persistent workers have the old epoch too.
+        # A loader is kept for its persistent workers, unless those have the old epoch.
+        if self.division.has_turned or not isinstance(self._batch_loader, DataLoader):
+            self._batch_loader = self.division.load(self.division)
         self.division.has_turned = False
         return iter(self._batch_loader)
-
-    def _has_ended(self) -> bool:
-        return not self.division.has_turned
-
-
-class _Listed(NamedTuple):
-    """The batches of a list or a tensor of batches."""
-
-    division: Division
-
-    def __iter__(self) -> Iterator[Any]:
-        return map(self.division.loader.__getitem__, self.division)
 
 
 def is_map_style(loader: Any) -> bool:  # noqa: ANN401 - any iterable
     """Whether a loader does no more than PyTorch's to load the indices of its sampler."""
     if not isinstance(loader, DataLoader) or isinstance(loader.dataset, IterableDataset):
         return False
-    return type(loader).__iter__.__qualname__ in (
-        "DataLoader.__iter__",
-        "StatefulDataLoader.__iter__",
-    )
+    iterates = type(loader).__iter__.__qualname__
+    return iterates in ("DataLoader.__iter__", "StatefulDataLoader.__iter__")
 
 
 class Divider:
@@ -264,7 +250,7 @@ class Divider:
         self._known[id(loader)] = length, division
         if len(self._known) > _MAX_KNOWN:
             del self._known[next(iter(self._known))]
-        return DividedCursor(division, self.is_exhausted)
+        return DividedCursor(division)
 
     def close(self) -> None:
         """Releases the loaders, which ends the workers of a stream."""
@@ -281,15 +267,14 @@ class Divider:
         plain = _read_plainly(loader, self._fleet.group[1])
         if not all(self._fleet.share(plain is not None)) or plain is None:
             return None
-        seed = (
-            "" if plain.seed is None else str(plain.seed if shuffle_seed is None else shuffle_seed)
-        )
-        length = len(plain.probed.dataset)  # type: ignore[arg-type]
+        probed, batch_size, own_seed = plain
+        seed = "" if own_seed is None else str(own_seed if shuffle_seed is None else shuffle_seed)
+        length = len(probed.dataset)
         alike = [x for x in recorded if x.fingerprint and bool(x.seed) == bool(seed)]
         shorter = {x.length for x in alike if x.length < length and not x.is_open}
         lengths = [length, *sorted(shorter, reverse=True)[:_MAX_SHORTER]]
-        own = fingerprint_spans(plain.probed, list(map(range, lengths)))
-        of_groups = self._fleet.share((plain.batch_size, length, own, seed))
+        own = fingerprint_spans(probed, list(map(range, lengths)))
+        of_groups = self._fleet.share((batch_size, length, own, seed))
         if any(other[1:3] != of_groups[0][1:3] for other in of_groups):
             return None
         name = BY_CONTENTS + digest_of((length, own[0], bool(seed)))
@@ -298,10 +283,10 @@ class Divider:
         if same := [x for x in alike if (x.length, x.fingerprint) in prints]:
             earlier = max(same, key=lambda x: x.length)
             source = replace(source, name=earlier.name)
-        sizes = [batch_size for batch_size, *_ in of_groups]
-        drops_last = getattr(getattr(loader, "batch_sampler", None), "drop_last", False)
-        is_grouped = getattr(loader, "batch_sampler", None) is not None
-        head = range(min(plain.batch_size, length))
+        sizes = [size for size, *_ in of_groups]
+        is_grouped = probed.batch_sampler is not None
+        drops_last = is_grouped and probed.batch_sampler.drop_last
+        head = range(min(batch_size, length))
         return Division(self._fleet, loader, source, sizes, is_grouped, drops_last, head)
 
     def _continue_items(self, loader: Any, names: set[str]) -> Division | None:  # noqa: ANN401
@@ -376,18 +361,16 @@ def _list_recorded(data: LeasedData) -> list[_Recorded]:
     ]
 
 
-class _Plain(NamedTuple):
-    """A loader that reads each sample once per epoch. Without a ``seed``, it keeps their order."""
+def _read_plainly(loader: Any, num_groups: int) -> tuple[Any, int, int | None] | None:  # noqa: ANN401
+    """Describes a loader that reads each sample once per epoch; None for any other.
 
-    probed: DataLoader[Any]
-    batch_size: int
-    seed: int | None
+    The run's own order can replace the sampler of such a loader.
 
-
-def _read_plainly(loader: Any, num_groups: int) -> _Plain | None:  # noqa: ANN401 - any iterable
-    """Describes a loader whose sampler the run's own order can replace; None for any other."""
+    Returns:
+        The loader as a ``DataLoader``, its batch size, and its seed unless it keeps the order.
+    """
     if type(loader) in (list, tuple, range, np.ndarray, torch.Tensor) and len(loader):
-        return _Plain(DataLoader(loader, batch_size=None), 1, None)
+        return DataLoader(loader, batch_size=None), 1, None
     if not is_map_style(loader) or not (length := inspection.length_of(loader.dataset)):
         return None
     sampler, batch_size = _find_items(loader)
@@ -401,7 +384,7 @@ def _read_plainly(loader: Any, num_groups: int) -> _Plain | None:  # noqa: ANN40
         return None
     # Without a batch size, a batch sampler's items would be whole batches.
     is_plain = batch_size or loader.batch_sampler is None
-    return _Plain(loader, batch_size or 1, seed) if is_plain else None
+    return (loader, batch_size or 1, seed) if is_plain else None
 
 
 def _find_items(loader: Any) -> tuple[Any, int]:  # noqa: ANN401 - any iterable

@@ -264,24 +264,29 @@ class LeasedData:
         steps_past_epoch = self._count_steps_past_epoch(mixture)
         is_shuffled = mixture is not None or shuffle_seed is not None
         with self._lock:
-            queues, drawn = self._choose_queues(
-                num_samples, length, shuffle_seed, mixture, steps_past_epoch
-            )
+            if mixture is None:
+                shortest = self._compute_min_lease_length(num_samples)
+                queues = [self._sources.find_by_length(length, shuffle_seed, shortest)]
+                self._update_demand(num_samples, queues, [1.0], steps_past_epoch)
+                drawn = queues * num_samples  # The queue of each sample.
+            else:
+                queues = self._sources.find_named(mixture.sources)
+                self._update_demand(num_samples, queues, mixture.shares, steps_past_epoch)
+                numbers = mixture.choose(sum(x.num_handed for x in queues), num_samples)
+                drawn = list(map(queues.__getitem__, numbers))
             self._follow_loader(calling_iterator())
             if self.goals.epochs:
                 drawn = self._limit_to_goal(drawn, queues)
             counts = _count_by_queue(drawn)
-            is_ready = self._check_ready(counts) and self.goals.is_answered
+            is_ready = self._check_ready(counts)
             if is_ready and mixture is None and drawn:
                 self._sources.on_drawn_by_length(drawn[0])
             runs = self._hand_out(drawn, counts) if is_ready else {}
             finders = {queue: queue.find_samples(is_shuffled=is_shuffled) for queue in runs}
             was_ready = not self._current_wait
-            has_changed = is_ready != was_ready
-            if was_ready and not is_ready:
-                self._num_waits += 1
+            self._num_waits += was_ready and not is_ready
             waits_for = self._current_wait = "" if is_ready else self._wait_reason
-        if has_changed:
+        if is_ready != was_ready:
             self._on_wait(waits_for)
         if self.wants:
             self.on_want()
@@ -297,26 +302,6 @@ class LeasedData:
             if queue in runs
         }
         return list(map(next, map(samples.__getitem__, drawn)))
-
-    def _choose_queues(
-        self,
-        num_samples: int,
-        length: int,
-        shuffle_seed: int | None,
-        mixture: Mixture | None,
-        steps_past_epoch: float | None,
-    ) -> tuple[list[LeaseQueue], list[LeaseQueue]]:
-        """Returns the queues of a batch's sources, and the queue of each of its samples."""
-        if mixture is None:
-            shortest = self._compute_min_lease_length(num_samples)
-            queues = [self._sources.find_by_length(length, shuffle_seed, shortest)]
-            self._update_demand(num_samples, {queues[0]: 1.0}, steps_past_epoch)
-            return queues, queues * num_samples
-        queues = self._sources.find_named(mixture.sources)
-        shares = dict(zip(queues, mixture.shares, strict=True))
-        self._update_demand(num_samples, shares, steps_past_epoch)
-        numbers = mixture.choose(sum(x.num_handed for x in queues), num_samples)
-        return queues, list(map(queues.__getitem__, numbers))
 
     def _limit_to_goal(self, drawn: list[LeaseQueue], queues: list[LeaseQueue]) -> list[LeaseQueue]:
         """Extends a source's goal at a call's first draw, and cuts a batch that goes beyond it."""
@@ -339,7 +324,10 @@ class LeasedData:
     def take_back(self, num_samples: int | None = None) -> None:
         """Lets the newest untrained samples, or all, be handed out again."""
         with self._lock:
-            self._take_back(len(self._untrained) if num_samples is None else num_samples)
+            first = 0 if num_samples is None else max(len(self._untrained) - num_samples, 0)
+            for queue, count in _count_by_queue(self._untrained[first:]).items():
+                queue.take_back(count)
+            del self._untrained[first:]
             if num_samples is None:
                 self._prefetch = None
 
@@ -372,7 +360,7 @@ class LeasedData:
     def return_reserve(self, source: DataSource, num_samples: int) -> None:
         """Gives the leader all samples that are not handed out, and the newest ``num_samples``."""
         with self._lock:
-            self._take_back(num_samples)
+            self.take_back(num_samples)
             self._sources.queues[source.name].must_return = True
         self.on_want()
 
@@ -417,8 +405,7 @@ class LeasedData:
 
     def _check_usable(self) -> None:
         check_not_in_worker()
-        failure = self._failure()
-        if failure is not None:
+        if (failure := self._failure()) is not None:
             raise failure
         if not self._is_leased:
             raise UsageError(
@@ -461,7 +448,7 @@ class LeasedData:
         Raises:
             UsageError: CONFIG_CONFLICT if a source has grown, and its earlier leases are used up.
         """
-        is_ready = True
+        is_ready = self.goals.is_answered
         for queue, count in counts.items():
             queue.per_batch = max(queue.per_batch, count)
             if queue.is_outgrown and not queue.has_old_samples(count):
@@ -472,18 +459,30 @@ class LeasedData:
         return is_ready
 
     def _update_demand(
-        self, num_samples: int, shares: Mapping[LeaseQueue, float], steps_past_epoch: float | None
+        self, size: int, queues: list[LeaseQueue], shares: list[float], past_epoch: float | None
     ) -> None:
-        """Sets the samples that each queue expects per batch and step, which size its leases."""
-        self._check_size(num_samples, shares)
-        self._largest_batch = max(self._largest_batch, num_samples)
-        per_step = max(self._last_step_samples, self.step_batches * num_samples)
+        """Sets the samples that each queue expects per batch and step, which size its leases.
+
+        It refuses or warns of a batch ``size`` that is too large for the leases or for a source.
+        """
+        if size < 1:
+            raise UsageError(Reason.CONFIG_CONFLICT, f"cannot take {size} samples; take at least 1")
+        lease_length = self._compute_min_lease_length(size)
+        self._largest_batch = max(self._largest_batch, size)
+        per_step = max(self._last_step_samples, self.step_batches * size)
         self._last_draw_step = self.num_steps
-        for queue, share in shares.items():
+        for queue, share in zip(queues, shares, strict=True):
+            if 0 < queue.source.length < share * lease_length:
+                message = (
+                    f"batches of {size} pass over the {queue.source.length} samples of "
+                    f"{describe_source(queue.name)} more than {_PLANNED_LEASES // 2} times in each "
+                    "sync; use more data, or a lower batch size or weight"
+                )
+                self._sources.warn_once(Reason.SOURCE_REPEATS, queue.name, message)
             if share:
                 queue.wanted_at = self.num_steps
             queue.share = share
-            queue.steps_past_epoch = steps_past_epoch
+            queue.steps_past_epoch = past_epoch
             queue.per_batch = share * self._largest_batch
             queue.per_step = share * per_step
 
@@ -492,32 +491,14 @@ class LeasedData:
         # A sample is merged about H steps after training, so at most 2H steps are unmerged.
         return 2 * self._settings.sync_interval * num_samples / _PLANNED_LEASES
 
-    def _check_size(self, num_samples: int, shares: Mapping[LeaseQueue, float]) -> None:
-        """Refuses or warns of a batch size that is too large for the leases or for a source."""
-        if num_samples < 1:
-            raise UsageError(
-                Reason.CONFIG_CONFLICT, f"cannot take {num_samples} samples; take at least 1"
-            )
-        lease_length = self._compute_min_lease_length(num_samples)
-        for queue, share in shares.items():
-            if 0 < queue.source.length < share * lease_length:
-                message = (
-                    f"batches of {num_samples} pass over the {queue.source.length} samples of "
-                    f"{describe_source(queue.name)} more than {_PLANNED_LEASES // 2} times in each "
-                    "sync; use more data, or a lower batch size or weight"
-                )
-                self._sources.warn_once(Reason.SOURCE_REPEATS, queue.name, message)
-
     def _awaits_answer(self, queue: LeaseQueue) -> bool:
         """Whether the next batch must wait for the leader to confirm a seed or a longer source.
 
         Leases may arrive before the script states a seed. Another learner may have recorded a
         different one, and shuffling with the script's would then train the wrong samples.
         """
-        if queue.awaits_growth:
-            return True
         is_unconfirmed = bool(queue.declared.seed) and not (queue.run_seed or queue.num_handed)
-        return is_unconfirmed and self.may_wait
+        return queue.awaits_growth or (is_unconfirmed and self.may_wait)
 
     def _follow_loader(self, iterator: object | None) -> None:
         """Tracks the loader that is drawing samples, and reclaims an abandoned loader's samples.
@@ -528,15 +509,8 @@ class LeasedData:
             if before.is_of(iterator):
                 return
             if before.is_abandoned_for(iterator):
-                self._take_back(before.count_waiting())
+                self.take_back(before.count_waiting())
         self._prefetch = None if iterator is None else Prefetch(iterator)
-
-    def _take_back(self, num_samples: int) -> None:
-        """Lets up to ``num_samples`` of the newest untrained samples be handed out again."""
-        first = max(len(self._untrained) - num_samples, 0)
-        for queue, count in _count_by_queue(self._untrained[first:]).items():
-            queue.take_back(count)
-        del self._untrained[first:]
 
     def _hand_out(
         self, drawn: list[LeaseQueue], counts: Mapping[LeaseQueue, int]
@@ -750,9 +724,7 @@ class LeasedData:
         """
         with self._lock:
             for source, leases in granted.items():
-                queue = self._sources.on_answered(source, has_lease=bool(leases))
-                for lease in leases:
-                    queue.add(lease)
+                self._sources.on_answered(source, leases)
                 self._num_leases += len(leases)
             self._wait_reason = "the next lease"
             self._lock.notify_all()

@@ -7,7 +7,7 @@
    served only an evaluation gives it back.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any, NamedTuple
 
@@ -55,6 +55,7 @@ class LoadedPosition:
     """
 
     def __init__(self, warn: Warn) -> None:
+        self.warn = warn
         self.first_opening: Opening | None = None
         self.trainer: dict[str, Any] = {}
         self.sources = SourceCounts(warn)
@@ -87,7 +88,7 @@ class LoadedPosition:
         record = Record.read(EncodedPosition(state["starts"], state["places"]), self._record_step)
         # With leased data the record has no positions, so "states" may be the longer list.
         positions = [
-            replace(position, state=_decode_loader_state(saved))
+            replace(position, state=saved and (saved[0], Place(*saved[1])))
             for position, saved in zip(record.positions, state["states"], strict=False)
         ]
         self._load(record._replace(positions=positions))
@@ -120,12 +121,9 @@ class LoadedPosition:
                 (x for x in from_checkpoint if x.start.loader == position.start.loader), None
             )
             from_checkpoint = [x for x in from_checkpoint if x is not same]
-            usable_state = None
-            if same is not None and same.state is not None:
-                _, saved_at = same.state
-                if saved_at <= position.place:
-                    usable_state = same.state
-            positions.append(replace(position, state=usable_state))
+            state = None if same is None else same.state
+            is_usable = state is not None and state[1] <= position.place
+            positions.append(replace(position, state=state if is_usable else None))
         self._load(record._replace(positions=positions))
 
     def _load(self, record: Record) -> None:
@@ -153,10 +151,6 @@ class LoadedPosition:
         """Removes a position from the unclaimed ones."""
         self.unclaimed = [x for x in self.unclaimed if x is not position]
 
-    def give_back(self, position: LoaderPosition) -> None:
-        """Undoes `claim` for a loader that no step has used."""
-        self.unclaimed.insert(0, position.as_idle() if self.has_stepped else position)
-
     @property
     def is_restarting(self) -> bool:
         """Whether earlier processes have trained steps, and this one has not."""
@@ -171,11 +165,3 @@ class LoadedPosition:
     def num_later_steps(self) -> int:
         """The steps that earlier processes took after the loaded record."""
         return max(self.joined.local_step - self._record_step, 0)
-
-
-def _decode_loader_state(saved: Sequence[Any] | None) -> tuple[Any, Place] | None:
-    """Returns a loader's own stored ``state_dict``, with the place at which it was taken."""
-    if saved is None:
-        return None
-    loader_state, place = saved
-    return loader_state, Place(*place)

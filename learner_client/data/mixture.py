@@ -10,7 +10,7 @@ the same blend.
 import itertools
 import math
 import operator
-from collections.abc import Mapping, Sized
+from collections.abc import Iterator, Mapping, Sized
 from dataclasses import KW_ONLY, dataclass
 from typing import Any, Final
 
@@ -95,7 +95,6 @@ class Mixture:
         self.sources = [_make_source(name, data, seed) for name, data in lengths.items()]
         self.data = [x.data if isinstance(x, Source) else x for x in lengths.values()]
         self.offsets = [0, *itertools.accumulate(x.length for x in self.sources[:-1])]
-        self.shares: list[float] = []
         self.set_weights({x.name: x.length for x in self.sources})
 
     @classmethod
@@ -168,28 +167,27 @@ def other_samples_error(declared: DataSource) -> UsageError:
     )
 
 
-def describe_other_seed(own: str, recorded: str) -> str:
-    """Returns the warning for a script whose seed is not the recorded one."""
-    if not own:
-        return (
-            f"the run shuffles this data with seed {recorded}, and this script does not shuffle "
+def list_other_orders(own: DataSource, run: DataSource, seed: str) -> Iterator[tuple[str, str]]:
+    """Yields a key and a warning for each way in which a script's order is not the run's.
+
+    ``seed`` is the run's, or empty if there is none to compare.
+    """
+    if seed and seed != own.seed:
+        message = (
+            f"this script's seed is {own.seed}, but it follows the order that the run has recorded "
+            f"for its data, with seed {seed}. If this is other data, give it a name of its own"
+            if own.seed
+            else f"the run shuffles this data with seed {seed}, and this script does not shuffle "
             "it, so some samples repeat and others stay unread; pass shuffle_seed"
         )
-    return (
-        f"this script's seed is {own}, but it follows the order that the run has recorded for its "
-        f"data, with seed {recorded}. If this is other data, give it a name of its own"
-    )
-
-
-def describe_other_blocks(own: DataSource, recorded: DataSource) -> str:
-    """Returns the warning for a script whose blocks are not the recorded ones, or else nothing."""
-    if (own.block_size, own.open_blocks) == (recorded.block_size, recorded.open_blocks):
-        return ""
-    name = own.given_name or own.name
-    return (
-        f"this script shuffles {describe_source(name)} {_describe_blocks(own)}, but it follows "
-        f"the run, which shuffles it {_describe_blocks(recorded)}. Another order needs a new name"
-    )
+        yield seed, message
+    if (own.block_size, own.open_blocks) != (run.block_size, run.open_blocks):
+        name = describe_source(own.given_name or own.name)
+        message = (
+            f"this script shuffles {name} {_describe_blocks(own)}, but it follows the run, which "
+            f"shuffles it {_describe_blocks(run)}. Another order needs a new name"
+        )
+        yield f"blocks of {run.name}", message
 
 
 def _describe_blocks(source: DataSource) -> str:

@@ -202,11 +202,21 @@ def epoch_order(length: int, *, epoch: int, seed: int) -> list[int]:
     return order
 
 
-def make_order(source: DataSource, epoch: int) -> SampleOrder | Permutation | BlockOrder:
-    """Returns the order of one epoch of a source, which must have a seed."""
+def make_order(
+    source: DataSource, epoch: int, *salt: int
+) -> SampleOrder | Permutation | BlockOrder:
+    """Returns the order of one epoch of a source, which must have a seed.
+
+    For a named source, a ``salt`` selects another order.
+    """
     if source.name == UNNAMED:
         return SampleOrder(source.length, epoch=epoch, seed=int(source.seed))
-    return _make_named_order(source, epoch)
+    key = int(source.seed), epoch, zlib.crc32(source.name.encode()), *salt
+    if not source.block_size:
+        return Permutation(source.length, *key)
+    return BlockOrder(
+        source.length, *key, block_size=source.block_size, open_blocks=source.open_blocks
+    )
 
 
 def make_shard_order(
@@ -223,7 +233,7 @@ def make_shard_order(
         order = make_order(own, epoch)
         return lambda position: strided[order[position]]
     # With one key for all shards, they would read neighboring blocks at the same time.
-    order = _make_named_order(own, epoch, shard)
+    order = make_order(own, epoch, shard)
     # A rank's samples are a part of its learner's, so islands of different sizes never overlap.
     rank, learner = divmod(shard, num_learners)
     learner_length = len(range(learner, source.length, num_learners))
@@ -245,15 +255,6 @@ def _deal_blocks(length: int, block_size: int, part: int, num_parts: int) -> Cal
         return (block * num_parts + part) * block_size + offset
 
     return find_sample
-
-
-def _make_named_order(source: DataSource, epoch: int, *extra_key: int) -> Permutation | BlockOrder:
-    key = int(source.seed), epoch, zlib.crc32(source.name.encode()), *extra_key
-    if not source.block_size:
-        return Permutation(source.length, *key)
-    return BlockOrder(
-        source.length, *key, block_size=source.block_size, open_blocks=source.open_blocks
-    )
 
 
 def is_slow_to_begin(length: int) -> bool:

@@ -137,6 +137,10 @@ class SourceCount(NamedTuple):
     num_samples: int
     per_step: int
 
+    def per_share(self, num_shares: int) -> int:
+        """Scales the count to a number of shares, so that the total of all ranks stays the same."""
+        return self.num_samples * self.num_shares // num_shares
+
     def after(self, num_steps: int) -> Self:
         """Estimates the count after further steps of the usual size."""
         return self._replace(num_samples=max(self.num_samples + num_steps * self.per_step, 0))
@@ -223,7 +227,11 @@ class RecordEncoder:
         starts = [x.start for x in record.positions]
         if (starts, record.run_uid, record.shard) != self._starts_key:
             self._starts_key = starts, record.run_uid, record.shard
-            self._starts_json = _encode_starts(record)
+            # The stored form divides the fields of each `EpochStart` between two lists.
+            marks = list(map(asdict, starts))
+            details = [{name: mark.pop(name) for name in ("loader", "batch")} for mark in marks]
+            stored = {"marks": marks, "details": details, "tallies": [], "run_uid": record.run_uid}
+            self._starts_json = json.dumps(stored | {"shard": record.shard})
         rows = [[*x.place, x.most_per_step, x.fewest_per_step] for x in record.positions]
         places: dict[str, Any] = {
             "marks": rows,
@@ -233,14 +241,6 @@ class RecordEncoder:
         if accumulates:
             places["batches_per_step"] = record.batches_per_step
         return EncodedPosition(self._starts_json, json.dumps(places))
-
-
-def _encode_starts(record: Record) -> str:
-    """Divides the fields of each `EpochStart` between two lists, as the stored form requires."""
-    marks = [asdict(position.start) for position in record.positions]
-    details = [{name: mark.pop(name) for name in ("loader", "batch")} for mark in marks]
-    lists = {"marks": marks, "details": details, "tallies": []}
-    return json.dumps(lists | {"run_uid": record.run_uid, "shard": record.shard})
 
 
 def combine_ranks(local_step: int, by_rank: Sequence[EncodedPosition]) -> LoaderNotes | None:

@@ -16,6 +16,7 @@ import threading
 import weakref
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any, Final, Self
 
 import psutil
@@ -24,11 +25,7 @@ from torch.utils.data import get_worker_info
 
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.values.data_sources import DataSource, check_num_sources
-from learner_client.data.mixture import (
-    check_same_length,
-    describe_other_blocks,
-    describe_other_seed,
-)
+from learner_client.data.mixture import check_same_length, list_other_orders
 from learner_client.data.record import SourceCount
 from learner_client.private_names import Warn
 
@@ -55,16 +52,14 @@ _METERS_LOCK: Final = threading.Lock()
 _STAGGERED: Final = 1
 """A named count's ``contents`` is this value if `NamedCounts.are_ranks_staggered`, or else 0."""
 
-# Counts the samples that a rank has consumed from each named data set of a mixture.
-#
-# This serves runs with fixed data shards, in which each rank reads one share of every source. The
-# counts are stored beside the counts of whole samplers and streams. Each count's label holds the
-# source's length, seed and blocks, so a restart or another mixture continues the source in its
-# recorded order.
-
 
 class NamedCounts:
-    """One rank's counts of the named sources.
+    """Counts the samples that a rank has consumed from each named data set of a mixture.
+
+    This serves runs with fixed data shards, in which each rank reads one share of every source. The
+    counts are stored beside the counts of whole samplers and streams. Each count's label holds the
+    source's length, seed and blocks, so a restart or another mixture continues the source in its
+    recorded order.
 
     Attributes:
         counts: by name, as of the last inner step.
@@ -106,9 +101,7 @@ class NamedCounts:
         for own in declared:
             recorded = self._sources.setdefault(own.name, own)
             check_same_length(own, recorded.length)
-            if own.seed != recorded.seed:
-                self._warn_once(Reason.SEED_DIFFERS, describe_other_seed(own.seed, recorded.seed))
-            if message := describe_other_blocks(own, recorded):
+            for _, message in list_other_orders(own, recorded, recorded.seed):
                 self._warn_once(Reason.SEED_DIFFERS, message)
             if own.given_name and own.name not in self.counts:
                 self._warn_once(
@@ -119,12 +112,8 @@ class NamedCounts:
         return [self._sources[x.name] for x in declared]
 
     def count_consumed(self, name: str, num_shares: int) -> int:
-        """Returns the samples of this rank's share of a source that the steps so far consumed.
-
-        If the number of shares has changed, the count is scaled to keep the total of all ranks.
-        """
-        old = self.counts.get(name)
-        return 0 if old is None else old.num_samples * old.num_shares // num_shares
+        """Returns the samples of this rank's share of a source that the steps so far consumed."""
+        return self.counts[name].per_share(num_shares) if name in self.counts else 0
 
     def on_step(self, amounts: Mapping[str, int], num_shares: int) -> None:
         """Adds the samples that an inner step has consumed, by the name of their source."""
@@ -132,16 +121,13 @@ class NamedCounts:
         counts = {name: x._replace(per_step=0) for name, x in self.counts.items()}
         for name, amount in amounts.items():
             total = self.count_consumed(name, num_shares) + amount
-            counts[name] = SourceCount(
-                name=self._sources[name].label,
-                contents=_STAGGERED if self.are_ranks_staggered else 0,
-                num_shares=num_shares,
-                num_samples=total,
-                per_step=amount,
-            )
+            contents = _STAGGERED if self.are_ranks_staggered else 0
+            label = self._sources[name].label
+            counts[name] = SourceCount(label, contents, num_shares, total, per_step=amount)
         self.counts = counts
 
 
+@dataclass(eq=False)
 class SourceMeter:
     """Measures how many samples each inner step consumes from one sampler or stream object.
 
@@ -161,25 +147,19 @@ class SourceMeter:
         drawn_names: for a mixture, the source of each drawn sample that is not consumed yet.
     """
 
-    def __init__(
-        self,
-        name: str,
-        per_step: int,
-        locate: Callable[[], tuple[SourceCounts, int]],
-        *,
-        contents: int = 0,
-        may_use_workers: bool = False,
-    ) -> None:
-        self.name = name
-        self.contents = contents
-        self.per_step = per_step
-        self.locate = locate
+    name: str
+    per_step: int
+    locate: Callable[[], tuple[SourceCounts, int]]
+    contents: int = 0
+    may_use_workers: bool = False
+
+    def __post_init__(self) -> None:
         self.num_ahead = 0
         self.measured_per_step = 0
         self.is_unobserved = False
         self.drawn_names: deque[str] = deque(maxlen=_MAX_DRAWN_NAMES)
         self._slots = torch.zeros(_CONSUMED_SLOT + 1, dtype=torch.int64, device="cpu")
-        if may_use_workers:
+        if self.may_use_workers:
             self._slots.share_memory_()  # type: ignore[no-untyped-call]
         self._drawing_thread: int | None = None
         self._giving_thread: int | None = None
@@ -295,8 +275,8 @@ class SourceCounts:
     def __init__(self, warn: Warn) -> None:
         self.counts: list[SourceCount] = []
         self.named = NamedCounts(warn)
-        self._warn = warn
-        self._warn_once = functools.cache(warn)
+        self._warn = functools.partial(warn, Reason.DATA_NOT_RESUMED)
+        self._warn_once = functools.cache(self._warn)
         self._unrecorded_steps = 0
         self._is_first_step = True
         self._opened: set[SourceMeter] = set()
@@ -318,10 +298,8 @@ class SourceCounts:
     def samples_before(self, meter: SourceMeter, num_shares: int) -> int:
         """Returns the samples of this rank's share of a source that the steps so far consumed."""
         self._opened.add(meter)
-        if (old := self.recorded(meter)) is None:
-            return self._unrecorded_steps * meter.per_step
-        # If the number of shares has changed, this keeps the total of all ranks.
-        return old.num_samples * old.num_shares // num_shares
+        old = self.recorded(meter)
+        return self._unrecorded_steps * meter.per_step if old is None else old.per_share(num_shares)
 
     def recorded(self, meter: SourceMeter) -> SourceCount | None:
         """Returns the count of a meter's source, or None if the source is new.
@@ -335,7 +313,10 @@ class SourceCounts:
     def on_step(self) -> None:
         """Ends the step of all meters, adds their amounts to `counts`, and publishes the totals."""
         steps = [(x.end_step(), x, num_shares) for x, num_shares in self._list_own_meters()]
-        dropped = self._list_dropped([meter for amount, meter, _ in steps if amount])
+        active = [meter for amount, meter, _ in steps if amount]
+        # These sources fed the previous process, but not the first step of this one.
+        earlier = (x for x in self.counts if x.per_step and self._is_first_step)
+        dropped = [x.name for x in earlier if not any(_is_same_source(x, own) for own in active)]
         updated: list[SourceCount] = []
         # Several objects of one source all begin at its count, so only the furthest one adds to it.
         for amount, meter, num_shares in sorted(steps, key=lambda step: -step[0]):
@@ -343,16 +324,9 @@ class SourceCounts:
             if (amount or self._unrecorded_steps) and not is_updated:
                 # A new mixture continues the named sources of an earlier one.
                 self._warn_of_repeats(meter, num_shares, [] if meter.drawn_names else dropped)
-                count = self.samples_before(meter, num_shares) + amount
-                updated.append(
-                    SourceCount(
-                        meter.name,
-                        meter.contents,
-                        num_shares,
-                        num_samples=count,
-                        per_step=meter.measured_per_step,
-                    )
-                )
+                total = self.samples_before(meter, num_shares) + amount
+                per_step = meter.measured_per_step
+                updated.append(SourceCount(meter.name, meter.contents, num_shares, total, per_step))
                 self.counts = [x for x in self.counts if not _is_same_source(x, meter)]
         # A `per_step` of 0 marks the sources that this step has not read.
         self.counts = [*(x._replace(per_step=0) for x in self.counts), *updated][-_MAX_SOURCES:]
@@ -362,16 +336,6 @@ class SourceCounts:
             meter.publish(self.samples_before(meter, num_shares))
         self._opened.clear()
         self._count_named(steps)
-
-    def _list_dropped(self, active: Sequence[SourceMeter]) -> list[str]:
-        """At the first step, names the sources that fed the previous process but not this one."""
-        if not self._is_first_step:
-            return []
-        return [
-            count.name
-            for count in self.counts
-            if count.per_step and not any(_is_same_source(count, meter) for meter in active)
-        ]
 
     def _count_named(self, steps: Sequence[tuple[int, SourceMeter, int]]) -> None:
         """Divides what the step has consumed from mixtures among their sources."""
@@ -397,18 +361,16 @@ class SourceCounts:
         return own
 
     def _warn_of_repeats(self, meter: SourceMeter, num_shares: int, dropped: list[str]) -> None:
-        """Warns if a source may repeat samples. ``dropped`` is the result of `_list_dropped`."""
+        """Warns if a source may repeat samples. ``dropped`` names those that are no longer read."""
         old = self.recorded(meter)
         if old is None and dropped:
             self._warn(
-                Reason.DATA_NOT_RESUMED,
                 f"{meter.name} begins at its first sample, because the earlier process read other "
                 f"data: {', '.join(dropped)}. To continue that, keep a sampler's length and seed, "
                 "and a stream's files or name",
             )
         if old is not None and old.num_shares != num_shares:
             self._warn(
-                Reason.DATA_NOT_RESUMED,
                 f"{meter.name} is divided into {num_shares} shares instead of {old.num_shares}. "
                 "It continues at its count of samples in another order, so this epoch repeats "
                 "some; data_mode = leases avoids that",
@@ -422,13 +384,11 @@ class SourceCounts:
                 else "that count names no files, and may be that of another mixture"
             )
             self._warn(
-                Reason.DATA_NOT_RESUMED,
                 f"{meter.name} continues after {old.num_samples:,} samples, but {doubt}; to begin "
                 "at its first sample, give it a name",
             )
         if meter.is_unobserved and meter.num_uncounted > _MAX_AHEAD_STEPS * meter.per_step:
             self._warn_once(
-                Reason.DATA_NOT_RESUMED,
                 f"the steps read far more than the declared {meter.per_step} samples each from "
                 f"{meter.name}, so a restart would repeat data; correct samples_per_step or "
                 "batches_per_step, or read the loader through batches()",

@@ -17,6 +17,7 @@ import time
 from bisect import bisect_right
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator, Mapping, MutableMapping, Sequence
+from dataclasses import dataclass
 from typing import Any, Final
 
 import numpy as np
@@ -35,12 +36,13 @@ _OBJECT_BYTES: Final = 1 << 20
 """The assumed size of an object of an unknown class."""
 
 
+@dataclass(eq=False)
 class Walker:
     """Numbers the items of an iterable through all its epochs. An iterator has only one.
 
     Args:
         loader: the script's loader, whose parts get ``set_epoch``.
-        items: the loader itself, or its sampler.
+        source: the loader itself, or its sampler.
         length: the items to take in each epoch, or 0 to find out at its end.
         seed: added to the epoch to seed the generators.
         is_permutation: whether the items are all of a data set's indices. A seed that the sampler
@@ -51,24 +53,17 @@ class Walker:
         reach: the items before its position that it is sure to have kept, also on other ranks.
     """
 
-    def __init__(
-        self,
-        loader: object,
-        items: Iterable[Any],
-        length: int = 0,
-        *,
-        seed: int = 0,
-        is_permutation: bool = False,
-    ) -> None:
+    loader: object
+    source: Iterable[Any]
+    length: int = 0
+    seed: int = 0
+    is_permutation: bool = False
+
+    def __post_init__(self) -> None:
         self.ends: list[int] = []
         self.reach = 0
         self._kept: OrderedDict[int, Any] = OrderedDict()
-        self._loader = loader
-        self._source = items
-        self._length = length
-        self._seed = seed
-        self._is_permutation = is_permutation
-        self._generators = Generators(loader)
+        self._generators = Generators(self.loader)
         self._states: dict[str, bytes] = {}
         self._attributes: dict[int, SavedAttributes] = {}
         self._epoch = 0
@@ -80,7 +75,7 @@ class Walker:
     @property
     def is_one_shot(self) -> bool:
         """Whether it can neither go back nor begin another epoch."""
-        return isinstance(self._source, Iterator)
+        return isinstance(self.source, Iterator)
 
     def find_first(self, stop: int) -> int:
         """Returns the first position worth leasing, or 0 if it may go back for any.
@@ -98,7 +93,7 @@ class Walker:
             items = self._items or self._begin(0)
             head = list(itertools.islice(items, count))
         self._items = itertools.chain(head, items)
-        if not self._length:
+        if not self.length:
             self.reach = min(_KEPT_BYTES * len(head) // (_count_bytes(head) or 1), _MAX_KEPT) // 2
         return head
 
@@ -183,19 +178,19 @@ class Walker:
         if epoch in self._attributes:  # A sampler may advance a generator of its own in each pass.
             self._attributes[epoch].restore()
         else:
-            parts = loader_parts(self._loader)
+            parts = loader_parts(self.loader)
             mutable = (part for part in parts if not isinstance(part, DataLoader | Iterator))
             self._attributes[epoch] = SavedAttributes(mutable)
             self._attributes.pop(epoch - _KEPT_EPOCHS, None)
-        self._generators.seed(self._seed + epoch)
-        if self._is_permutation:
-            _replace_seeds(self._source, epoch)
-        set_epoch(self._loader, epoch)
-        if not self._length:
-            return iter(self._source)
+        self._generators.seed(self.seed + epoch)
+        if self.is_permutation:
+            _replace_seeds(self.source, epoch)
+        set_epoch(self.loader, epoch)
+        if not self.length:
+            return iter(self.source)
         # A sampler that groups by size may come up a few batches short of its stated length.
-        twice = itertools.chain.from_iterable(itertools.repeat(self._source, 2))
-        return itertools.islice(twice, self._length)
+        twice = itertools.chain.from_iterable(itertools.repeat(self.source, 2))
+        return itertools.islice(twice, self.length)
 
     @contextlib.contextmanager
     def _own_generators(self) -> Iterator[None]:

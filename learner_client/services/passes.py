@@ -268,9 +268,7 @@ class Call[T](Cursor[T]):
 
     def record(self, start: int | None = None) -> None:
         """Lets it read all of the loader, at a recorded position."""
-        self.cursor = self._passes.script.position.loaders.add(
-            self.loader, start, self.shuffle_seed
-        )
+        self.cursor = self._passes.script.position.add_reader(self.loader, start, self.shuffle_seed)
 
     def check(self) -> None:
         """See `Cursor`."""

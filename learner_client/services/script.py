@@ -46,7 +46,7 @@ class LoopProbe:
     def signals(self, loaders: LoaderNotes | None = None) -> Signals:
         """Describes an inner step, with all ranks' ``loaders``. Call it before schedulers move."""
         rate = self.read_rate() if self.recorded_rate is None else self.recorded_rate
-        passes = self._position.loaders.num_passes
+        passes = self._position.num_passes
         epochs = passes if self.recorded_epochs is None else self.recorded_epochs
         first = self._position.first_opening
         first = None if first == self.opening else first

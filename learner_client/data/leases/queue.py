@@ -182,6 +182,7 @@ class LeaseQueue:
         if first:  # The leases that it holds come before the one that it asks for.
             first = max([first, *(held.lease.stop - self.stream.reach for held in self._held)])
         self._requested_stop = self.stop
+        self._requested_length = self.declared.length
         if self.epochs and (per_batch := round(self.per_batch)):
             # With leases of whole steps, only one site ends a pass with a partial step.
             per_step = per_batch * max(round(self.per_step / self.per_batch), 1)
@@ -192,7 +193,6 @@ class LeaseQueue:
         """Returns the source for a lease request: the run's record plus the script's additions."""
         source = self.source
         own = self.declared
-        self._requested_length = own.length
         if own.length < source.length or not (own.may_grow or own.given_name or own.fingerprint):
             return source
         return replace(
@@ -363,9 +363,8 @@ class LeaseQueue:
         if steps == math.inf or not source.length:
             return math.inf
         if source.is_endless:  # Any step may be the last of its epoch.
-            return (
-                (steps or self.num_handed / max(self.per_step, 1)) * self.per_step / _SHARE_MARGIN
-            )
+            steps = steps or self.num_handed / max(self.per_step, 1)
+            return steps * self.per_step / _SHARE_MARGIN
         held = [x.lease for x in self._held if not x.is_lost]
         leases = self._by_position[:1] + self._by_position[-1:] + held
         first = min(x.epoch * source.first_length + x.start for x in leases)

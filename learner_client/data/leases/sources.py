@@ -25,12 +25,8 @@ from decoupled_diloco.values.data_sources import (
 )
 from learner_client.data.fingerprints import are_different
 from learner_client.data.leases.queue import LeaseQueue
-from learner_client.data.mixture import (
-    check_same_length,
-    describe_other_blocks,
-    describe_other_seed,
-    other_samples_error,
-)
+from learner_client.data.leases.values import Lease
+from learner_client.data.mixture import check_same_length, list_other_orders, other_samples_error
 from learner_client.data.order import is_slow_to_begin
 from learner_client.private_names import Warn
 
@@ -91,14 +87,15 @@ class LeasedSources:
         self._prints = dict(prints)
         self._last_asked = None
 
-    def on_answered(self, recorded: DataSource, *, has_lease: bool) -> LeaseQueue:
-        """Adopts a source from the leader's answer to a wish, and returns its queue."""
+    def on_answered(self, recorded: DataSource, leases: Sequence[Lease]) -> None:
+        """Adopts a source and its new leases from the leader's answer to a wish."""
         queue = self.queues[recorded.name]
         if recorded != queue.source or queue.awaits_growth or not queue.run_seed:
             self._last_asked = None
         queue.adopt(recorded)
-        queue.on_answered(has_lease=has_lease)
-        return queue
+        queue.on_answered(has_lease=bool(leases))
+        for lease in leases:
+            queue.add(lease)
 
     def open(self, source: DataSource) -> LeaseQueue:
         """Returns the queue of a source, which it adds if necessary."""
@@ -156,12 +153,8 @@ class LeasedSources:
         trained = {x.name for x in self.listed.values() if x.num_merged}
         trained |= {name for name, queue in self.queues.items() if queue.num_handed}
         for earlier in unnamed:
-            alike = [
-                x
-                for x in declared
-                if x.length == earlier.length
-                and not are_different(x.fingerprint, earlier.fingerprint)
-            ]
+            as_long = (x for x in declared if x.length == earlier.length)
+            alike = [x for x in as_long if not are_different(x.fingerprint, earlier.fingerprint)]
             is_claimed = any(x.given_name for x in alike)
             if earlier.name not in trained or new not in alike or is_claimed:
                 continue
@@ -236,10 +229,8 @@ class LeasedSources:
         """
         old = self.listed.get(self.default.name)
         is_first = not any(queue.num_handed for queue in self.queues.values())
-        if (
-            not (self.is_restart and is_first and old and old.num_merged)
-            or source.name in self.listed
-        ):
+        is_new = source.name not in self.listed
+        if not (self.is_restart and is_first and is_new and old and old.num_merged):
             return False
         is_changed = are_different(self._prints.get(old.length, ""), old.fingerprint)
         return self.default.source.length < source.length and not is_changed
@@ -257,19 +248,16 @@ class LeasedSources:
             return False
         # The default source is shuffled as by `torch.randperm`, which delays the first batch at
         # some lengths. A separate source's shuffle takes constant time.
-        is_shuffled = source.seed != ""
-        return is_shuffled and is_slow_to_begin(source.length)
+        return bool(source.seed) and is_slow_to_begin(source.length)
 
     def _open_and_check(self, declared: DataSource) -> LeaseQueue:
         queue = self.open(declared)
         recorded = queue.source
         if not (queue.awaits_growth or queue.is_outgrown):
             check_same_length(declared, recorded.length)
-        if queue.run_seed not in ("", declared.seed) and not _is_by_contents(declared):
-            message = describe_other_seed(declared.seed, queue.run_seed)
-            self.warn_once(Reason.SEED_DIFFERS, queue.run_seed, message)
-        if message := describe_other_blocks(declared, recorded):
-            self.warn_once(Reason.SEED_DIFFERS, f"blocks of {queue.name}", message)
+        run_seed = "" if _is_by_contents(declared) else queue.run_seed
+        for case, message in list_other_orders(declared, recorded, run_seed):
+            self.warn_once(Reason.SEED_DIFFERS, case, message)
         is_other = are_different(declared.fingerprint, recorded.fingerprint)
         if is_other and declared.length == recorded.length and (declared.given_name or queue.name):
             raise other_samples_error(declared)

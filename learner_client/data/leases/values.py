@@ -89,9 +89,9 @@ class SavedLeases:
     def named_to_json(self) -> list[object]:
         """Encodes each named source as its name, length, seed, rows and order."""
         return [
-            [source.name, source.length, source.seed, self._rows_of(queue), *_order_of(source)]
-            for source, queue in self.queues.items()
-            if source.name != UNNAMED
+            [x.name, x.length, x.seed, self._rows_of(queue), x.block_size, x.open_blocks, x.growth]
+            for x, queue in self.queues.items()
+            if x.name != UNNAMED
         ]
 
     def _rows_of(self, queue: SavedQueue) -> Sequence[Sequence[int]]:
@@ -99,17 +99,6 @@ class SavedLeases:
         rows = [(self.incarnation.term, self.incarnation.number, 0, 0, 0)]  # Padded to 5 columns.
         rows += [(each.lease_id, each.epoch, each.start, each.stop, to) for each, to in leases]
         return rows
-
-
-def _order_of(source: DataSource) -> list[object]:
-    return [source.block_size, source.open_blocks, source.growth]
-
-
-def _read_source(name: str, length: int, seed: str, order: Sequence[Any]) -> DataSource:
-    block_size, open_blocks, growth = order or (0, 0, ())  # A file may omit the plain order.
-    pairs = tuple((int(position), int(shorter)) for position, shorter in growth)
-    source = DataSource(str(name), int(length), str(seed), int(block_size), int(open_blocks), pairs)
-    return source.check()
 
 
 def saved_leases_from(rows: torch.Tensor, named: Sequence[Any] = ()) -> SavedLeases:
@@ -122,7 +111,10 @@ def saved_leases_from(rows: torch.Tensor, named: Sequence[Any] = ()) -> SavedLea
     queues = {DataSource(UNNAMED, 0): unnamed}
     for name, length, seed, source_rows, *order in named:
         _, queue = _read_rows(torch.tensor(source_rows, device="cpu"))
-        queues[_read_source(name, length, seed, order)] = queue
+        size, open_blocks, growth = order or (0, 0, ())  # A file may omit the plain order.
+        pairs = tuple((int(position), int(shorter)) for position, shorter in growth)
+        source = DataSource(str(name), int(length), str(seed), int(size), int(open_blocks), pairs)
+        queues[source.check()] = queue
     return SavedLeases(incarnation=incarnation, queues=queues)
 
 

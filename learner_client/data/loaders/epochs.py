@@ -17,8 +17,8 @@ import contextlib
 import itertools
 import operator
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from dataclasses import replace
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
 
@@ -30,7 +30,7 @@ from learner_client.data.cursor import empty_loader_error, epoch_of, loader_part
 from learner_client.data.loaders import inspection, samples
 from learner_client.data.loaders.draws import GLOBAL, Draws, Generators
 from learner_client.data.loaders.inspection import SavedAttributes
-from learner_client.data.record import EpochStart, Place, SampleChecksums
+from learner_client.data.record import EpochStart, Place
 from learner_client.private_names import Warn
 
 
@@ -143,10 +143,8 @@ class Epochs[T]:
 
     def can_reach(self, epoch: int) -> bool:
         """Whether an epoch is not before the first one. An iterator reaches only its first."""
-        has_one_epoch = isinstance(self.loader, Iterator)
-        return (
-            epoch == self._first_place.epoch if has_one_epoch else epoch >= self._first_place.epoch
-        )
+        first = self._first_place.epoch
+        return epoch == first if isinstance(self.loader, Iterator) else epoch >= first
 
     def compare(self, start: EpochStart, place: Place, *, is_forced: bool = False) -> bool | None:
         """Begins the epoch of ``place`` as recorded, and returns whether it has the same samples.
@@ -156,7 +154,13 @@ class Epochs[T]:
         """
         self._states_before_compare = self._generators.states()
         if self._remaining_batches is None:
-            self._attributes_before_compare = SavedAttributes(self._list_mutable_parts())
+            # A pass may change a part, such as a sampler that skips only once.
+            parts = [x for x in loader_parts(self.loader) if not isinstance(x, DataLoader)]
+            self._attributes_before_compare = SavedAttributes(
+                (x for x in parts if x is not self.loader.dataset)
+                if self.is_indexed
+                else (x for x in parts if not isinstance(x, Iterator))
+            )
         if self.is_indexed:
             return self._seek(start, place, is_forced=is_forced)
         if self._remaining_batches is None or place.epoch != self.place.epoch:
@@ -190,13 +194,6 @@ class Epochs[T]:
         self.is_approximate = False
         self._is_epoch_over = False
         self._attributes_before_compare.restore()
-
-    def _list_mutable_parts(self) -> list[Any]:
-        """Returns the parts that a pass may change, such as a sampler that skips only once."""
-        parts = [x for x in loader_parts(self.loader) if not isinstance(x, DataLoader)]
-        if self.is_indexed:
-            return [x for x in parts if x is not self.loader.dataset]
-        return [x for x in parts if not isinstance(x, Iterator)]
 
     def load(self, state: object, place: Place, draws: Mapping[str, str]) -> None:
         """Loads a result of the loader's ``state_dict``, which was saved at ``place``.
@@ -266,9 +263,9 @@ class Epochs[T]:
             rest = _group_indices(rest, sampler)
         first_batch = first_indices[0] if loader.batch_sampler is None else first_indices
         tap = _SamplerTap(itertools.chain([first_batch] * samples.NUM_PROBES, rest))
-        batches, batch_checksums, seen = self._load_probes(tap, start, place)
+        batches, batch_checksums, watcher = self._load_probes(tap, start, place)
         self.place = place._replace(num_samples=num_skipped)
-        sample_checksums, is_lookup = seen
+        sample_checksums, is_lookup = watcher.seen()
         self.start = replace(
             self._describe_start(start.shuffle_seed, draws, first_indices),
             values=batch_checksums[0],
@@ -287,22 +284,20 @@ class Epochs[T]:
 
     def _load_probes(
         self, tap: _SamplerTap, start: EpochStart, place: Place
-    ) -> tuple[list[T], list[list[int]], samples.SeenSamples]:
+    ) -> tuple[list[T], list[list[int]], samples.Watcher]:
         """Starts the loader for `_seek`, and reads the repeats of the first batch from it.
 
         Returns:
-            Those batches, the checksums of each, and the checksums of their samples.
+            Those batches, the checksums of each, and the watcher of their samples.
         """
         loader = self.loader
         # Starting a loader draws a seed for its workers. That must not advance the script's
         # generators, whose restored states already include this epoch's draw.
         worker_seeds = torch.Generator(torch.get_default_device())
         worker_seeds.manual_seed(hash((torch.initial_seed(), start.indices, *place)))
+        watcher = samples.Watcher(start.samples)
         with self._generators.preserve_global() as has_drawn:
-            with (
-                inspection.swap_attributes(loader, generator=worker_seeds),
-                samples.watch_samples(loader, start.samples) as seen,
-            ):
+            with inspection.swap_attributes(loader, generator=worker_seeds), watcher.watch(loader):
                 self._remaining_batches = tap.load(loader)
             batches = [x for x, _ in itertools.islice(self._remaining_batches, samples.NUM_PROBES)]
             checksums = list(map(inspection.checksums, batches))
@@ -310,7 +305,7 @@ class Epochs[T]:
             # dataset draws from its own generator, which the restart has reset.
             is_only_first_same = start.values == checksums[0] and checksums[0] != checksums[1]
             self.is_approximate |= is_only_first_same and not has_drawn()
-        return batches, checksums, seen()
+        return batches, checksums, watcher
 
     def _move_sampler_to(self, epoch: int) -> None:
         """Sets the epoch. A custom sampler without ``set_epoch`` runs through the earlier ones.
@@ -331,7 +326,7 @@ class Epochs[T]:
         shuffle_seed: int | None,
         replayed_draws: Mapping[str, str],
         num_skipped: int = 0,
-        recorded: SampleChecksums | None = None,
+        recorded: Sequence[list[int]] = (),
     ) -> Iterator[tuple[T, int]]:
         """Starts the current epoch, sets `start`, and returns its batches, each with its size.
 
@@ -347,13 +342,11 @@ class Epochs[T]:
         tap = _SamplerTap(self._open_sampler(epoch), draws, num_skipped)
         # The tap records a sampler's draws. A stream may shuffle anywhere up to its first batch.
         recording = contextlib.nullcontext() if self.is_indexed else draws.record()
+        loader = self.loader
+        watcher = samples.Watcher(recorded)
         with self._seed_samplers(shuffle_seed, epoch), recording:
-            with samples.watch_samples(self.loader, recorded or []) as seen:
-                rest = (
-                    tap.load(self.loader)
-                    if self.is_indexed
-                    else self._pair_with_size(iter(self.loader))
-                )
+            with watcher.watch(loader):
+                rest = tap.load(loader) if self.is_indexed else self._pair_with_size(iter(loader))
             # A script may catch the error of a bad sample and go on, even in the first batch.
             self._remaining_batches = rest
             if not is_mid_epoch:
@@ -363,9 +356,9 @@ class Epochs[T]:
             self.start = self._describe_start(shuffle_seed, draws, tap.first)
             if not num_skipped:
                 batch, size = head[0]
-                checksums = seen().checksums[0]
-                if not samples.shows_samples(self.loader):
-                    checksums = samples.checksum_samples([batch], recorded or [])
+                (checksums, *_), _ = watcher.seen()
+                if not samples.shows_samples(loader):
+                    checksums = samples.checksum_samples([batch], recorded)
                 self.start = replace(
                     self.start,
                     size=len(tap.first) or size,
@@ -445,28 +438,25 @@ class Epochs[T]:
         return size if isinstance(size, int) and size > 0 else 1
 
 
+@dataclass(eq=False)
 class _SamplerTap:
     """Replaces a ``DataLoader``'s sampler for one epoch, and counts the indices that it passes on.
 
-    Args:
+    Attributes:
         sampler: yields the indices of each batch.
         draws: records the random state from which the sampler shuffles.
         num_skipped: batches that the loader does not get.
-
-    Attributes:
         first: the indices of the first batch.
     """
 
-    def __init__(
-        self, sampler: Iterable[Any], draws: Draws | None = None, num_skipped: int = 0
-    ) -> None:
-        self._sampler = sampler
-        self._draws = draws
-        self._num_skipped = num_skipped
-        self._sizes: deque[int] = deque()
-        self._is_batched = False
-        self.first: list[Any] = []
-        self.num_skipped_samples = 0
+    sampler: Iterable[Any]
+    draws: Draws | None = None
+    num_skipped: int = 0
+    first: list[Any] = field(default_factory=list)
+    num_skipped_samples: int = 0
+    _sizes: deque[int] = field(default_factory=deque)
+    _is_batched: bool = False
+    _num_asked: int = 0
 
     def load(self, loader: Any) -> Iterator[tuple[Any, int]]:  # noqa: ANN401 - private members
         """Starts the loader, and returns each batch with its number of samples."""
@@ -478,13 +468,22 @@ class _SamplerTap:
             batches = iter(loader)
         # This pass now reads from the tap. A later one by the script must get the real sampler.
         batches._index_sampler = loader._index_sampler
-        return _SizedBatches(batches, self._sizes)
+        # Unlike a generator, this iterator goes on after a batch has raised.
+        return iter(partial(self._take, batches), None)
+
+    def _take(self, batches: Iterator[Any]) -> tuple[Any, int]:
+        """Returns a batch with its size, plus the sizes of batches that raised just before it."""
+        self._num_asked += 1
+        batch = next(batches)
+        # Sizes are missing if the script has restarted persistent workers, as for an evaluation.
+        count = min(self._num_asked, len(self._sizes))
+        self._num_asked = 0
+        return batch, sum(self._sizes.popleft() for _ in range(count))
 
     def __iter__(self) -> Iterator[Any]:
-        draws = self._draws
-        return self._count_indices(
-            iter(self._sampler) if draws is None else _start_sampler(self._sampler, draws)
-        )
+        if self.draws is None:
+            return self._count_indices(iter(self.sampler))
+        return self._count_indices(_start_sampler(self.sampler, self.draws))
 
     def _count_indices(self, batches: Iterator[Any]) -> Iterator[Any]:
         """Yields the indices of each batch that is not skipped, and queues its size."""
@@ -493,31 +492,11 @@ class _SamplerTap:
             if number == 0:
                 is_listed = self._is_batched and not isinstance(indices, Iterator)
                 self.first = list(indices) if is_listed else [indices]
-            if number < self._num_skipped:
+            if number < self.num_skipped:
                 self.num_skipped_samples += size
             else:
                 self._sizes.append(size)
                 yield indices
-
-
-class _SizedBatches:
-    """Pairs each batch with its size, plus the sizes of batches that raised just before it."""
-
-    def __init__(self, batches: Iterator[Any], sizes: deque[int]) -> None:
-        self._batches = batches
-        self._sizes = sizes
-        self._num_asked = 0
-
-    def __iter__(self) -> Iterator[tuple[Any, int]]:
-        return self
-
-    def __next__(self) -> tuple[Any, int]:
-        self._num_asked += 1
-        batch = next(self._batches)
-        # Sizes are missing if the script has restarted persistent workers, as for an evaluation.
-        count = min(self._num_asked, len(self._sizes))
-        self._num_asked = 0
-        return batch, sum(self._sizes.popleft() for _ in range(count))
 
 
 def _start_sampler(sampler: Iterable[Any], draws: Draws) -> Iterator[Any]:

@@ -9,8 +9,8 @@ import contextlib
 import itertools
 import json
 import operator
-from collections.abc import Callable, Iterator, Sequence
-from typing import Any, Final, NamedTuple
+from collections.abc import Iterator, Sequence
+from typing import Any, Final
 
 import numpy as np
 import torch
@@ -27,7 +27,7 @@ _NUM_SAMPLES: Final = 4
 _SLOT_BYTES: Final = 4096
 
 
-def checksum_samples(samples: Sequence[object], recorded: SampleChecksums) -> SampleChecksums:
+def checksum_samples(samples: Sequence[object], recorded: Sequence[list[int]]) -> SampleChecksums:
     """Returns the checksums of the first samples' values, or [] if those samples all look alike.
 
     Values are cut to their ``recorded`` shapes, because a length warm-up makes them grow.
@@ -92,47 +92,32 @@ def judge_lookup(recorded: SampleChecksums, batches: Sequence[object]) -> bool |
     return False if has_same_shapes else None
 
 
-class SeenSamples(NamedTuple):
-    """The checksums of the samples in each of a loader's first batches.
-
-    With ``is_lookup``, those are mere numbers, collated without a random draw.
-    """
-
-    checksums: list[SampleChecksums]
-    is_lookup: bool = False
-
-
-@contextlib.contextmanager
-def watch_samples(loader: Any, recorded: SampleChecksums) -> Iterator[Callable[[], SeenSamples]]:  # noqa: ANN401
-    """Wraps the ``collate_fn`` of iterators that the block starts. Yields a getter of the result.
-
-    It reads no sample itself, since a data set may count reads or open its files on the first one.
-    The checksums are empty unless the loader `shows_samples`, and its workers are new.
-    """
-    if not shows_samples(loader):
-        yield lambda: SeenSamples([[]] * NUM_PROBES)
-        return
-    collate = _WatchedCollate(loader, recorded)
-    with inspection.swap_attributes(loader, collate_fn=collate):
-        yield collate.seen
-
-
 def shows_samples(loader: object) -> bool:
     """Whether a loader reads its ``collate_fn`` when its iterator is made, as PyTorch's does."""
     return getattr(type(loader), "__iter__", None) is DataLoader.__iter__
 
 
-class _WatchedCollate:
-    """Stands in for a ``collate_fn``. Workers return the checksums through shared memory."""
+class Watcher:
+    """Stands in for a ``collate_fn``. Workers return the checksums through shared memory.
 
-    def __init__(self, loader: DataLoader[Any], recorded: SampleChecksums) -> None:
-        self._collate = loader.collate_fn
-        self._is_batched = loader.batch_sampler is not None
+    It reads no sample itself, since a data set may count reads or open its files on the first one.
+    The checksums are empty unless the loader `shows_samples`, and its workers are new.
+    """
+
+    def __init__(self, recorded: Sequence[list[int]]) -> None:
         self._recorded = recorded
         self._num_calls = 0
         self._slots = torch.zeros(NUM_PROBES, _SLOT_BYTES, dtype=torch.uint8, device="cpu")
+
+    def watch(self, loader: Any) -> contextlib.AbstractContextManager[None]:  # noqa: ANN401
+        """Returns a context in which the loader's new iterators collate through this watcher."""
+        if not shows_samples(loader):
+            return contextlib.nullcontext()
+        self._collate = loader.collate_fn
+        self._is_batched = loader.batch_sampler is not None
         if loader.num_workers:
             self._slots.share_memory_()  # type: ignore[no-untyped-call]
+        return inspection.swap_attributes(loader, collate_fn=self)
 
     def __call__(self, data: Any) -> Any:  # noqa: ANN401 - whatever the data set gives
         """Collates a batch. For each of the first batches, it also writes a slot for `seen`."""
@@ -153,11 +138,13 @@ class _WatchedCollate:
         self._slots.numpy()[batch_number, : len(text)] = np.frombuffer(text[:_SLOT_BYTES], np.uint8)
         return batch
 
-    def seen(self) -> SeenSamples:
-        checksums, are_lookups = zip(
-            *(_decode_slot(x.tobytes()) for x in self._slots.numpy()), strict=True
-        )
-        return SeenSamples(list(checksums), all(are_lookups))
+    def seen(self) -> tuple[list[SampleChecksums], bool]:
+        """Returns the checksums of the samples in each of the first batches.
+
+        The flag says whether those samples are mere numbers, collated without a random draw.
+        """
+        slots = [_decode_slot(slot.tobytes()) for slot in self._slots.numpy()]
+        return [checksums for checksums, _ in slots], all(is_lookup for _, is_lookup in slots)
 
 
 def _is_number(sample: object) -> bool:

@@ -49,7 +49,7 @@ class Process:
             finally:
                 reader.close()
 
-        return read(self.position.loaders.add(loader, start, None))
+        return read(self.position.add_reader(loader, start, None))
 
     def train(self, batches, num_steps):
         taken = []

@@ -89,9 +89,7 @@ def test_a_kill_continues_at_the_record_of_the_leader(checkpoint_after):
         position.join(JoinResult(local_step=local_step))
         if encoded is not None:
             position.load_from_leader(local_step, encoded)
-        reader = position.loaders.add(
-            ShardedDataset(FILES, read, learner, batch_size=5), None, None
-        )
+        reader = position.add_reader(ShardedDataset(FILES, read, learner, batch_size=5), None, None)
         reader.begin()
         for step in range(9):
             rows += reader.next_batch()["id"].flatten().tolist()
