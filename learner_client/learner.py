@@ -206,10 +206,7 @@ class Learner(Participant):
             )
         registry = None
         if (inner_state := inner_state or hooks.inner_state) is not None:
-            module = model.module if isinstance(model, ModuleParameters) else None
-            registry = Registry(
-                module, inner_state, stateful, self._position, copies["weight_copies"]
-            )
+            registry = self._create_registry(model, inner_state, copies["weight_copies"])
         if isinstance(model, ModuleParameters):
             self._transfers = model.transfers
         if checked is not None:
@@ -219,6 +216,13 @@ class Learner(Participant):
         capture = None if training_state is None else lambda: training_state(self)
         self._has_checkpoints = self._open_session(model, registry, capture)
         self.metrics, self.trace = self._root.metrics, self._root.exchange.trace
+
+    def _create_registry(
+        self, model: Parameters, inner_state: InnerState, copies: WeightCopiesAdapter | None, /
+    ) -> Registry:
+        """Returns what saves and restores the states. A JAX learner has its own kind."""
+        module = model.module if isinstance(model, ModuleParameters) else None
+        return Registry(module, inner_state, self._options.stateful, self._position, copies)
 
     @property
     def data(self) -> LeasedData:

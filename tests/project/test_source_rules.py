@@ -224,3 +224,11 @@ def test_the_catalogue_speaks_of_real_status_codes_and_exit_codes():
         assert entry.status not in {"OK", "UNKNOWN", "CANCELLED"}, reason
         assert entry.exit_code in exit_codes - {errors.EXIT_OK}, reason
         assert entry.retry or entry.exit_code != errors.EXIT_RETRY, reason
+
+
+def test_every_private_method_has_a_caller():
+    """An override whose hook was removed would be skipped without an error."""
+    text = "".join(path.read_text() for path in files(*PACKAGES))
+    methods = set(re.findall(r"^ +(?:async )?def (_[a-z]\w*)", text, re.MULTILINE))
+    hooks_of_libraries = {"_upload_chunk", "_fetch_range", "_connection_arguments"}
+    assert methods - set(re.findall(r"[.\"](_[a-z]\w*)", text)) <= hooks_of_libraries
