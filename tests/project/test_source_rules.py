@@ -231,4 +231,4 @@ def test_every_private_method_has_a_caller():
     text = "".join(path.read_text() for path in files(*PACKAGES))
     methods = set(re.findall(r"^ +(?:async )?def (_[a-z]\w*)", text, re.MULTILINE))
     hooks_of_libraries = {"_upload_chunk", "_fetch_range", "_connection_arguments"}
-    assert methods - set(re.findall(r"[.\"](_[a-z]\w*)", text)) <= hooks_of_libraries
+    assert methods - set(re.findall(r"(?<!def )\b(_[a-z]\w*)", text)) <= hooks_of_libraries

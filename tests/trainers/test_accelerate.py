@@ -42,14 +42,25 @@ def test_a_process_and_a_killed_island_share_the_data_and_end_with_one_model(tmp
         fleet.wait_for_global_step(30)
         fleet.kill("learner-1")
         assert run.wait(250) == 0
+        output = run.output()
     assert (fleet.restarts(), fleet.warnings()) == ({"learner-1": 1}, set())
     assert fleet.lines("learner-1", "recovered")[-1]["source"] in {"peer", "checkpoint"}
 
     # A killed rank has drawn the batches of up to two steps that it has not reported.
-    logs = [x.read_text().splitlines()[:-4] for x in tmp_path.glob("*.batches")]
-    samples = [index for log in logs for line in log for index in json.loads(line)]
+    paths = sorted(tmp_path.glob("*.batches"), key=lambda path: path.stat().st_mtime)
+    logs = [list(map(json.loads, path.read_text().splitlines()[:-4])) for path in paths]
     assert len(logs) == 5
-    assert len(set(samples)) == len(samples) > 80 * BATCH
+    killed = [index for log in logs[:2] for batch in log for index in batch]
+    others = [index for log in logs[2:] for batch in log for index in batch]
+    assert len(set(killed)) == len(killed)
+    assert len(set(others)) == len(others) > 80 * BATCH
+    # Samples that had not reached every fragment are leased again.
+    num_steps = 2 * max(x["measured_h"] or 0 for x in fleet.lines("synchronizer", "round"))
+    unmerged = {
+        index for log in logs[:2] for batch in log[-2 * int(num_steps) :] for index in batch
+    }
+    assert set(killed) & set(others) <= unmerged
+    assert "0 merged twice, 0 skipped" in output
 
     fleet.call("diloco", "export", fleet.files.root, "--out", "model")
     exported = load_file(tmp_path / "model/model.safetensors")

@@ -85,7 +85,11 @@ def test_with_shards_several_data_sets_are_split_and_the_final_folder_is_named(t
     fleet = Launched(tmp_path, HF_HUB_OFFLINE="1")
     output = train_through_a_kill(fleet, "--data-mode shards", 250, "several")
     assert fleet.warnings() == set()
-    assert "): final, output/learner-1" in output
+    named = output.partition("final model (global step ")[2].partition("): ")[2].splitlines()[0]
+    assert {"final", "output/learner-1"} <= set(named.split(", "))
+    # The learner that ends first has the final model too, unless it had to leave early.
+    is_marked = any((tmp_path / "output/learner-0").glob("NOT_FINAL*"))
+    assert is_marked == ("output/learner-0" not in named)
     first = read_samples(tmp_path, 0)
     second = read_samples(tmp_path, 1)
     assert len(set(first)) == len(set(second)) == 250 * BATCH
