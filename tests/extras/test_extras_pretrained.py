@@ -61,7 +61,10 @@ def test_fleet_survives_a_kill_and_exports_the_weights_of_its_learners(tmp_path)
     assert {x.name: x.restarts for x in fleet.state().processes if x.restarts} == {"learner-1": 1}
     assert not fleet.pids()
     for log in fleet.files.logs.glob("*.log"):
-        assert not re.findall(r"(?m)^[\d:.]+ [WE] .*|.*Warning: .*", log.read_text()), log
+        found = re.findall(r"(?m)^[\d:.]+ [WE] .*|.*Warning: .*", log.read_text())
+        if log.stem == "learner-1":  # Python removes tqdm's lock after the kill, and says so.
+            found = [line for line in found if "1 leaked semaphore" not in line]
+        assert not found, log
 
     rates, later_rates = (history(output / f"learner-{i}", "learning_rate") for i in (0, 1))
     assert max(rates) > 0.9 * PEAK > max(later_rates), "the restart has no second warm-up"
