@@ -9,7 +9,6 @@ import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from types import TracebackType
 from typing import Any, Final, Self, SupportsFloat
 
 import safetensors.torch
@@ -147,7 +146,8 @@ class Evaluator:
         self._stop = stop or threading.Event()
         self._on_move = on_move
         self._check_frozen = check_frozen
-        self._open: contextlib.ExitStack | None = None
+        self._is_open = False
+        self._opened = contextlib.ExitStack()
         self._ranks: Ranks | None = None
         self._follower: Follower | None = None
         self._next: PublishedCopy | None = None
@@ -160,24 +160,21 @@ class Evaluator:
 
     def __enter__(self) -> Self:
         with contextlib.ExitStack() as stack:
-            if self._handles_signal and threading.current_thread() is threading.main_thread():
-                stack.enter_context(_setting_on_sigterm(self._stop))
+            # The script may handle SIGTERM itself.
+            is_free = self._handles_signal and signal.getsignal(signal.SIGTERM) is signal.SIG_DFL
+            if is_free and threading.current_thread() is threading.main_thread():
+                signal.signal(signal.SIGTERM, lambda *_: self._stop.set())
+                stack.callback(signal.signal, signal.SIGTERM, signal.SIG_DFL)
             if dist.is_available() and dist.is_initialized() and dist.get_world_size() > 1:
                 self._ranks = Ranks(_RANK_TIMEOUT_S)
             self._on_root(lambda: self._connect(stack))
-            self._open = stack.pop_all()
+            self._opened = stack.pop_all()
+        self._is_open = True
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
-        opened = self._open
-        self._open = None
-        if opened is not None:
-            opened.close()
+    def __exit__(self, *_: object) -> None:
+        self._is_open = False
+        self._opened.close()
 
     def __iter__(self) -> Iterator[PublishedCopy]:
         """Waits for the next copy that is due, loads it into the model, and yields it."""
@@ -190,7 +187,7 @@ class Evaluator:
 
     def peek(self) -> PublishedCopy | None:
         """Waits for the copy that the loop yields next, without loading it; None at the end."""
-        if self._open is None:
+        if not self._is_open:
             raise UsageError(
                 Reason.CONFIG_CONFLICT,
                 "the evaluator is not open; iterate inside `with Evaluator(model) as evaluator:`",
@@ -281,7 +278,7 @@ class Evaluator:
         return targets
 
     def _send(self, copy: PublishedCopy, values: Mapping[str, float]) -> None:
-        if self._open is None:
+        if not self._is_open:
             raise UsageError(
                 Reason.CONFIG_CONFLICT, "the evaluator is closed; record inside its `with` block"
             )
@@ -311,19 +308,6 @@ def _number(name: str, value: SupportsFloat) -> float:
             Reason.CONFIG_INVALID,
             f"the value of {name!r} is not one number ({error}); reduce it, as with mean()",
         ) from error
-
-
-@contextlib.contextmanager
-def _setting_on_sigterm(stop: threading.Event) -> Iterator[None]:
-    """Handles SIGTERM during the block, unless the script does."""
-    if signal.getsignal(signal.SIGTERM) is not signal.SIG_DFL:
-        yield
-        return
-    signal.signal(signal.SIGTERM, lambda *_: stop.set())
-    try:
-        yield
-    finally:
-        signal.signal(signal.SIGTERM, signal.SIG_DFL)
 
 
 def _reshard(model: nn.Module) -> None:

@@ -37,7 +37,7 @@ from learner_client.monitoring.status import LearnerStatus
 from learner_client.options import LearnerOptions
 from learner_client.participant import Participant, Step
 from learner_client.services import termination
-from learner_client.services.hooks import StepHooks, optimizer_options
+from learner_client.services.hooks import StepHooks
 from learner_client.services.schedule import GlobalSchedule
 from learner_client.services.script import ScriptWarning
 from learner_client.session import Session
@@ -183,17 +183,10 @@ class Learner(Participant):
         arguments = locals()  # Those that do not describe the model go on under their own names.
         names = arguments.keys() & {x.name for x in fields(LearnerOptions)}
         options = LearnerOptions(**{name: arguments[name] for name in names}, **private)
-        hooks = StepHooks(model, optimizer, tokens_per_step, weight_copies)
-        copies = optimizer_options(inner_state, hooks, weight_copies)
-        super().__init__(
-            options,
-            hooks,
-            GlobalSchedule(scheduler, scheduler_steps),
-            model=model,
-            optimizers=copies.get("optimizers", ()),
-        )
+        hooks = StepHooks(model, optimizer, tokens_per_step, inner_state, weight_copies)
+        super().__init__(options, hooks, GlobalSchedule(scheduler, scheduler_steps), model=model)
         if isinstance(model, nn.Module):
-            if copies["weight_copies"] is None:
+            if hooks.weight_copies is None:
                 check_single_engine(model)
             check_single_process(model)
             model = unwrapped(model)
@@ -202,11 +195,12 @@ class Learner(Participant):
                 embedding_names=own_names(model, embedding_names),
                 frozen_weights=options.frozen_weights,
                 check_updates=check_updates,
-                **copies,
+                optimizers=hooks.optimizers,
+                weight_copies=hooks.weight_copies,
             )
         registry = None
-        if (inner_state := inner_state or hooks.inner_state) is not None:
-            registry = self._create_registry(model, inner_state, copies["weight_copies"])
+        if (inner_state := hooks.inner_state) is not None:
+            registry = self._create_registry(model, inner_state, hooks.weight_copies)
         if isinstance(model, ModuleParameters):
             self._transfers = model.transfers
         if checked is not None:
@@ -239,7 +233,7 @@ class Learner(Participant):
         """Joins like ``__enter__``, but runs the background work in the current event loop."""
         entered_at = time.perf_counter()
         self._root.data.may_wait = False
-        self._own_schedule.before_join(restores_itself=self._restores_itself)
+        self._note_loaded_state()
         try:
             await self._root.join_in_loop()
             self._begin(entered_at)

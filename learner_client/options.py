@@ -22,7 +22,7 @@ from learner_client.config.environment import (
 )
 from learner_client.config.settings import ClientSettings, check_connections
 from learner_client.monitoring.journal import LearnerJournal
-from learner_client.transport.base import Transport
+from learner_client.transport.grpc import GrpcTransport
 from learner_client.transport.runtime import Runtime
 
 _UPDATE_CHECKS: Final = frozenset({"stale_weights", "undone_updates", "equal_replicas"})
@@ -45,7 +45,6 @@ class LearnerOptions:
     The arguments that begin with an underscore are private to this project and its tests:
 
     - ``_environ``: the variables, instead of ``os.environ``, or settings that were read from them.
-    - ``_transport``: creates the one transport that replaces ``address``.
     - ``_connect``: opens a transport to an address, instead of gRPC.
     - ``_runtime``: the clock, random generator and threading of the background work.
 
@@ -78,8 +77,7 @@ class LearnerOptions:
     metrics_address: str | None = None
     journal: str | Path | LearnerJournal | None = None
     _environ: Mapping[str, str] | ClientSettings | None = None
-    _transport: Callable[[], Transport] | None = None
-    _connect: Callable[[str], Transport] | None = None
+    _connect: Callable[[str], GrpcTransport] | None = None
     _runtime: Runtime | None = None
     client: ScriptSettings = field(init=False)
     is_local: bool = field(init=False)

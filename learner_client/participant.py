@@ -16,7 +16,7 @@ from types import TracebackType
 from typing import Final, Self
 
 import torch
-from torch.optim import LBFGS, Optimizer
+from torch.optim import LBFGS
 
 from decoupled_diloco import kernels
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
@@ -90,7 +90,7 @@ class Participant(ABC):
     _num_samples: int | None = None
     _entering_thread = 0
     _stepped_at = 0.0
-    _has_checkpoints = _restores_itself = _has_adopted = _had_optimizer_state = False
+    _has_checkpoints = _restores_itself = _has_adopted = False
     _has_batches = _has_read_progress = False
     _have_all_ranks_batches = True
     """False in an island where some ranks do not call ``batches``, and so never see it end."""
@@ -104,7 +104,6 @@ class Participant(ABC):
         schedule: GlobalSchedule,
         *,
         model: object,
-        optimizers: Sequence[Optimizer],
         rank: int = 0,
     ) -> None:
         kernels.load()  # before the join, so that no step or round waits for the compiler
@@ -115,7 +114,7 @@ class Participant(ABC):
             schedule.watch(options.stateful.values())
         self._rank = rank
         self._position = DataPosition(lambda reason, text: self._script.warn(reason, text))  # noqa: PLW0108
-        self._probe = LoopProbe(self._position, optimizers)
+        self._probe = LoopProbe(self._position, hooks.optimizers)
         self._meter = OverheadMeter()
         self._readings = StepReadings()
         self._transfers = Transfers()  # A subclass replaces this with its module's transfers.
@@ -142,10 +141,9 @@ class Participant(ABC):
         self._same_batches = SameBatches(self._script)
         self._frozen_changes = FrozenChanges(self._script)
         self._own_schedule = OwnSchedule(
-            self._script, optimizers, lambda: self._step_and_progress[1], lambda: self._passes
+            self._script, hooks.optimizers, lambda: self._step_and_progress[1], lambda: self._passes
         )
         self._ending = Ending(options)
-        self._optimizers = optimizers
         self._passes = self._create_passes(OneProcess(lambda: self._root.data))
         self.trainer_record = TrainerRecord(
             self._script, lambda: self._view, self._call, self._ending
@@ -339,11 +337,7 @@ class Participant(ABC):
         Raises:
             UsageError: ``CONFIG_INVALID`` if the rate is negative or not finite.
         """
-        if not 0 <= (rate := float(rate)) < math.inf:
-            raise UsageError(
-                Reason.CONFIG_INVALID, f"the learning rate is {rate}; give a finite number >= 0"
-            )
-        self._probe.recorded_rate = rate
+        self._probe.recorded_rate = _check_amount("the learning rate", float(rate))
 
     def record_samples(self, num_samples: int) -> None:
         """Adds to the leased samples that the next inner step counts as trained.
@@ -366,11 +360,7 @@ class Participant(ABC):
         Raises:
             UsageError: ``CONFIG_INVALID`` if the number is negative or not finite.
         """
-        if not 0 <= (epochs := float(epochs)) < math.inf:
-            raise UsageError(
-                Reason.CONFIG_INVALID, f"epochs is {epochs}; give a finite number >= 0"
-            )
-        self._probe.recorded_epochs = epochs
+        self._probe.recorded_epochs = _check_amount("epochs", float(epochs))
 
     def _step(
         self,
@@ -386,9 +376,8 @@ class Participant(ABC):
             self._adopt_met()
             return
         self._transfers.begin_boundary()  # The device is training, so this wait is no overhead.
-        if (
-            pause_s := self._options.client.pause_after(time.perf_counter() - self._stepped_at)
-        ) > 0:
+        pause_s = self._options.client.pause_after(time.perf_counter() - self._stepped_at)
+        if pause_s > 0:
             time.sleep(pause_s)
         began = time.perf_counter()
         recorded = self._loss if loss is None else loss
@@ -444,7 +433,7 @@ class Participant(ABC):
     def _step_session(self, step: Step, notes: Sequence[EncodedPosition]) -> None:
         session = self._root
         if self._position.has_new_data:
-            session.exchange.claim_fine_tuning()
+            session.exchange.is_fine_tuning = True
         loaders = combine_ranks(session.exchange.core.local_step + 1, notes)
         session.step(*step, self._probe.signals(loaders))
 
@@ -572,9 +561,7 @@ class Participant(ABC):
         """Whether ``batches`` yields another batch. The first call also positions the cursor."""
         if not cursor.has_begun:
             self._check_cursor(cursor)
-        if self._session is not None and self._session.progress.total_tokens:
-            with self.paused():  # An island's other ranks wait in their next collective.
-                self._session.wait_at_budget()
+        self.trainer_record.wait_at_budget()
         view = self._view
         if view.finished and self._have_all_ranks_batches:
             self._adopt_final()
@@ -850,8 +837,7 @@ class Participant(ABC):
         with contextlib.ExitStack() as supervision:
             if "signals" in services:
                 supervision.enter_context(self._termination.handling(self._script.warn))
-            self._own_schedule.before_join(restores_itself=self._restores_itself)
-            self._had_optimizer_state = any(getattr(x, "state", None) for x in self._optimizers)
+            self._note_loaded_state()
             self._join()
             self._begin(entered_at)
             self._entering_thread = threading.get_ident()
@@ -860,6 +846,11 @@ class Participant(ABC):
                 supervision.enter_context(self._watchdog.watching())
             self._supervision = supervision.pop_all()
         return self
+
+    def _note_loaded_state(self) -> None:
+        """Notes before the join whether the script has loaded a checkpoint of its own."""
+        has_state = any(getattr(each, "state", None) for each in self._hooks.optimizers)
+        self._own_schedule.is_optimizer_loaded = self._restores_itself or has_state
 
     def _join(self) -> None:
         self._call("enter", Session.join)
@@ -915,7 +906,7 @@ class Participant(ABC):
         if self._session is not None:
             self._session.data.describe_process(
                 is_restart=joined.local_step > 0 and not is_branch,
-                resumes_loop=self._restores_itself or self._had_optimizer_state,
+                resumes_loop=self._own_schedule.is_optimizer_loaded,
             )
         if notes is not None:
             local_step, starts, places = notes
@@ -938,7 +929,7 @@ class Participant(ABC):
             SystemExit: see ``exit_on_sigterm``.
         """
         if self._session is not None:
-            self._session.exchange.connection.keep_warnings_for_leave()
+            self._session.exchange.connection.keeps_warnings = True
         # After SIGTERM, all ranks raise at the same step boundary.
         is_stop = kind in (None, SystemExit, StopIteration) and termination.is_requested()
         # A stop must not look like the end of the training. In a run without a length, that matters
@@ -989,7 +980,7 @@ class Participant(ABC):
         with self._supervision, self.paused():
             self._entering_thread = 0
             self._passes.close()
-            self._same_batches.on_leave()
+            self._same_batches.stop()
             self._own_schedule.on_leave()
             self._hooks.remove()
             self._transfers.release()
@@ -1000,6 +991,12 @@ class Participant(ABC):
                 has_ended = reason == SCRIPT_ENDED and not termination.is_requested()
                 has_met = has_ended and self._passes.is_complete
                 self._ending.on_left(self._session, has_script_ended=has_ended, has_met=has_met)
+
+
+def _check_amount(name: str, value: float) -> float:
+    if not 0 <= value < math.inf:
+        raise UsageError(Reason.CONFIG_INVALID, f"{name} is {value}; give a finite number >= 0")
+    return value
 
 
 def _refuse_new_script(session: Session) -> None:

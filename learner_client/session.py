@@ -6,10 +6,7 @@ nothing in the process.
 
 import asyncio
 import contextlib
-import dataclasses
 import logging
-import os
-import socket
 import time
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
@@ -25,7 +22,6 @@ from decoupled_diloco.values.endings import SCRIPT_ENDED, RunProgress
 from learner_client.checkpoint.finder import RunFacts
 from learner_client.checkpoint.registry import Registry
 from learner_client.checkpoint.saved_state import saved_state_from
-from learner_client.checkpoint.snapshots import SnapshotExchange
 from learner_client.checkpoint.training_state import TrainingState
 from learner_client.config.script_digest import script_digest
 from learner_client.core.connection import Event, State
@@ -33,7 +29,6 @@ from learner_client.core.progress import Reminder
 from learner_client.core.reports import Signals
 from learner_client.core.token_estimate import TokenEstimate
 from learner_client.data.leased_data import LeasedData
-from learner_client.data.leases.values import LeaseProgress
 from learner_client.model import pretrained
 from learner_client.model.module_buffers import buffers_of
 from learner_client.model.parameters import KnowsModel, Parameters, module_parameters_in
@@ -50,9 +45,10 @@ from learner_client.state.view import View, count_not_final, is_finished, view_o
 from learner_client.step.boundary import Boundary, DivergenceGuard
 from learner_client.step.rest import Outcome, deliver, rest
 from learner_client.sync import join_wait
+from learner_client.sync.admission import Identity
 from learner_client.sync.buffer_sync import BufferSync, Fetched
 from learner_client.sync.carrier import DividedModel, carrier_of
-from learner_client.sync.link import Identity, LearnerLink, ProcessState
+from learner_client.sync.link import LearnerLink, ProcessState
 from learner_client.sync.local import LocalExchange, LocalRun
 from learner_client.sync.routes import Routes
 from learner_client.sync.state_manager import StateManager
@@ -110,7 +106,7 @@ class Session:
     ) -> None:
         client = options.client
         address = options.address
-        if not (options.is_local or options._transport):
+        if not options.is_local:
             address = address or client.required("address")
         self._name = name = options.learner_id or client.required("learner_id")
         self._security = security = options.load_security()
@@ -124,55 +120,34 @@ class Session:
         # A journal that is given as a path is opened at the join.
         given = options.journal
         self._journal = given if isinstance(given, LearnerJournal) else LearnerJournal(None)
-        self._identity = Identity(
-            learner_id=name,
-            run_id=options.run_id or "",
-            site=client.site,
-            labels={
-                "pid": str(os.getpid()),
-                "host": socket.gethostname(),
-                **(options.labels or {}),
-            },
-            fingerprints=dict(options.fingerprints or {}),
-            script=script_digest((name, str(address))),
-            tokens_per_step=tokens_per_step,
-        )
+        self._script = script_digest((name, str(address)))
+        self._tokens_per_step = tokens_per_step
         self.exchange = exchange = (LocalExchange if options.is_local else Exchange)(
             name,
             on_change=lambda change: self._journal.on_change(change),  # noqa: PLW0108
             is_divided=isinstance(parameters, DividedModel),
         )
         self.data = data = _create_leased_data(exchange)
-        self.metrics = LearnerCollector(name, exchange, meter, security, lambda: data.status.wait_s)
+        self.metrics = LearnerCollector(exchange, meter, security, lambda: data.status.wait_s)
 
         self.parameters = parameters
         self._carrier = carrier_of(parameters)
         self._model = parameters if isinstance(parameters, KnowsModel) else None
         wrapped = [x for each in module_parameters_in(parameters) for x in each.observers]
         self._observers = wrapped if self._model is None else self._model.observers
-        snapshots = SnapshotExchange(name)
-        self._boundary = Boundary(self._carrier, exchange, data=data, snapshots=snapshots)
-        self._divergence = DivergenceGuard(name, exchange)
+        self._divergence = DivergenceGuard(exchange)
         buffers = buffers_of(parameters, options.merged_buffers or ())
-        self._buffers = BufferSync(name, None if options.is_local else buffers, exchange)
+        self._buffers = BufferSync(None if options.is_local else buffers, exchange)
         self.module = None if buffers is None else buffers.module
-        self.states = StateManager(
-            name,
-            exchange,
-            registry,
-            options,
-            snapshots=snapshots,
-            resume_point=self._boundary.saved_state,
-            training_state=training_state,
-        )
+        self.states = StateManager(exchange, registry, options, data, training_state)
+        self._boundary = Boundary(self._carrier, exchange, data, self.states)
         if not options.is_local:
             self._search = LeaderSearch(
                 address,
                 name=name,
                 learner_id=name,
-                run_id=self._identity.run_id,
+                run_id=options.run_id or "",
                 security=security,
-                transport=options._transport,
                 connect=options._connect,
                 runtime=self._runtime,
                 on_move=lambda move: self._journal.on_move(move),  # noqa: PLW0108
@@ -185,7 +160,7 @@ class Session:
         """Starts the background thread, and writes the published parameters into the model."""
         connection = self.exchange.connection
         if isinstance(worker := self._open_worker(loop=None), Worker):
-            self.exchange.allow_waiting()
+            self.exchange.may_wait = True
             worker.start_thread()
         with self._joining(), contextlib.closing(connection.errands):
             waiting = connection.join_progress, self._options.join_timeout_s, connection.errands
@@ -239,16 +214,19 @@ class Session:
         self._buffers.copy_initial(add_tokenizer(export_names, self._options.tokenizer))
         arrivals = self.exchange.connection.join_progress
         link = LearnerLink(
-            identity=dataclasses.replace(self._identity, frozen=frozen, export_names=export_names),
+            name=self._name,
+            options=self._options,
             exchange=self.exchange,
             data=self.data,
             snapshots=self.states.snapshots,
             carrier=self._carrier,
+            search=search,
             transport=search.transport,
             routes=Routes(self._name, search.transport, search.dial, arrivals),
             runtime=self._runtime,
         )
-        return Worker(link, search, self.states, self._buffers, self._process)
+        identity = Identity(self._script, self._tokens_per_step, frozen, export_names)
+        return Worker(link, identity, self.states, self._buffers, self._process)
 
     @contextlib.contextmanager
     def _joining(self) -> Iterator[None]:
@@ -279,7 +257,7 @@ class Session:
         # Every learner looks, because the first round may do without any one of them.
         is_open = self.grant.settings.recipe == AUTO_RECIPE and not self.grant.global_step
         if is_open and self._is_pretrained():
-            self.exchange.claim_fine_tuning()
+            self.exchange.is_fine_tuning = True
         self._stepped_at = self._clock()
         self._is_training = True
         self._journal.on_join(self.exchange)
@@ -307,19 +285,21 @@ class Session:
         began = self._clock()
         if num_tokens < 0:
             raise UsageError(Reason.CONFIG_INVALID, f"num_tokens is {num_tokens}; at least 0")
-        if self.exchange.connection.failure is not None:
-            raise self.exchange.connection.failure
-        self.exchange.record_signals(signals)
+        self.exchange.connection.raise_if_failed()
+        self.exchange.signals = signals
         self.states.before_step()
-        self._check_model()
+        if self._model is not None:
+            self._model.check_step(self.exchange.layout)
+        for observer in self._observers:
+            if observer.on_step():
+                self.exchange.void_progress()
         if has_diverged := self._divergence.needs_restore():
             self.exchange.void_progress()
         if isinstance(worker, LocalRun):
             worker.publish_due(num_tokens)
 
         progress = self.data.trained(num_samples)
-        is_captured = self._boundary.cross(num_tokens, progress, self.states.capture_for_snapshot)
-        if is_captured and isinstance(worker, Worker):
+        if self._boundary.cross(num_tokens, progress) and isinstance(worker, Worker):
             worker.on_checkpoint_captured()
 
         if has_diverged:
@@ -329,32 +309,18 @@ class Session:
         self.states.after_step()
         interval = self.grant.settings.sync_interval
         self._tokens.on_step(self.exchange.run_progress, num_tokens, interval)
-        self._report(num_tokens, loss, progress, began)
 
-    def _check_model(self) -> None:
-        if self._model is not None:
-            self._model.check_step(self.exchange.layout)
-        for observer in self._observers:
-            if observer.on_step():
-                self.exchange.void_progress()
-
-    def _report(
-        self, num_tokens: int, loss: float | None, progress: LeaseProgress, began: float
-    ) -> None:
         now = self._clock()
-        loop_s = now - self._stepped_at
-        self._stepped_at = now
-        self.exchange.report(
+        report = self.exchange.report(
             num_tokens=num_tokens,
             loss=loss,
-            step_s=loop_s,
+            step_s=now - self._stepped_at,
             overhead_s=now - began,
             progress=progress,
         )
+        self._stepped_at = now
         self._wake()
-        self._journal.on_step(
-            self.exchange, num_tokens=num_tokens, loss=loss, step_s=loop_s, overhead_s=now - began
-        )
+        self._journal.on_step(self.exchange, report)
         self._progress_lines.on_step(self.exchange, now)
 
     # -- wait --------------------------------------------------------------------------------
@@ -363,8 +329,7 @@ class Session:
         """Writes updates as they arrive, until the model is current. False after a timeout."""
 
         def is_synced(is_caught_up: bool) -> bool:
-            if self.exchange.connection.failure is not None:
-                raise self.exchange.connection.failure
+            self.exchange.connection.raise_if_failed()
             if self.view.global_step < global_step:  # The remaining rounds may wait for this rest.
                 self.rest_at_budget(_PATIENCE_S if timeout_s is None else timeout_s)
             is_current = not count_not_final(self.exchange) if self.view.finished else is_caught_up
@@ -377,8 +342,7 @@ class Session:
         worker = self._running()
 
         def cross() -> None:
-            is_captured = self._boundary.cross_at_rest(self.states.capture_for_snapshot)
-            if is_captured and isinstance(worker, Worker):
+            if self._boundary.cross_at_rest() and isinstance(worker, Worker):
                 worker.on_checkpoint_captured()
             self._wake()
             self.states.serve_peer()
@@ -496,12 +460,8 @@ class Session:
         if isinstance(self._worker, Worker) and not self._worker.join_thread(timeout_s):
             _LOG.warning("%s: the background thread did not end in time", self._name)
         if was_training:
-            self._journal.on_leave(
-                local_step=self.view.local_step,
-                finished=self.view.finished,
-                draining=draining,
-                calls_in_training=self._meter.num_calls,
-            )
+            num_calls = self._meter.num_calls
+            self._journal.on_leave(self.view, draining=draining, calls_in_training=num_calls)
 
     # -- for services ------------------------------------------------------------------------
 

@@ -169,7 +169,7 @@ def command(
 @contextmanager
 def _showing_progress() -> Iterator[None]:
     """Prints the log of a long download."""
-    logger = logging.getLogger("learner_client.sync.cut_reader")
+    logger = logging.getLogger("learner_client.sync.observer")
     handler = logging.StreamHandler()
     logger.setLevel(logging.INFO)
     logger.addHandler(handler)

@@ -500,10 +500,9 @@ class SimulatedLearner:
             core.forget(fragment)
         answer = self._retained.answer(core, pull, self._most_retained())
         if not isinstance(answer, AnswerPush):
-            why = answer.reason
             self._send(
                 ev.PullDeclined(
-                    learner_id=name, incarnation=incarnation, global_step=step, reason=why
+                    learner_id=name, incarnation=incarnation, global_step=step, reason=answer
                 )
             )
             return

@@ -29,7 +29,7 @@ FROM_ROOT: Final = b"o"
 LINKED_KEY: Final = "diloco-machines-are-linked"
 """Marks the rendezvous store of an island that ends as one, and so admits no replacement."""
 
-_FLEET_ARGUMENTS: Final = ("address", "learner_id", "run_id", "security", "_transport", "_connect")
+_FLEET_ARGUMENTS: Final = ("address", "learner_id", "run_id", "security", "_connect")
 _FLEET_SETTINGS: Final = (
     *("learner_id", "run_id", "site", "checkpoints", "snapshots", "resume_from"),
     *(field.name for field in settings_of(SecuritySettings)),

@@ -156,26 +156,14 @@ class Stamp:
     totals: Totals
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True)
 class PullRequest:
-    """The synchronizer's request for a fragment's outer gradient.
-
-    Attributes:
-        group: group that owns the fragment.
-        codec: the synchronizer's choice, if the run's codec is ``auto``.
-        skips_zstd: whether the link is so fast that compression would only slow the push.
-        max_parts: the most parts in which an island may send one range.
-        is_relayed: whether the ranges go to the relays of the learner's site.
-    """
+    """The synchronizer's request for the outer gradient of a ``group``'s fragment."""
 
     term: int
     group: int
     global_step: int
     fragment: int
-    codec: str = ""
-    skips_zstd: bool = False
-    max_parts: int = 0
-    is_relayed: bool = False
 
 
 @frequent
@@ -191,14 +179,6 @@ class AnswerPush:
     stamp: Stamp
     counters: Totals
     num_missed: int = 0
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class AnswerDecline:
-    """The decision to decline a pull."""
-
-    pull: PullRequest
-    reason: Reason
 
 
 class LearnerCore:
@@ -281,7 +261,7 @@ class LearnerCore:
         if version.term >= self.term or version.global_step <= self._begun_at:
             self.due.observe(version.global_step)
 
-    def pull(self, pull: PullRequest, repeated: Stamp | None = None) -> AnswerPush | AnswerDecline:
+    def pull(self, pull: PullRequest, repeated: Stamp | None = None) -> AnswerPush | Reason:
         """Answers a pull from the newest copy, or from the ``repeated`` one.
 
         It declines with NOT_READY if the fragment has not been copied since its last update, or not
@@ -289,16 +269,15 @@ class LearnerCore:
         UNKNOWN_FRAGMENT.
         """
         if pull.term != self.term:
-            return AnswerDecline(pull=pull, reason=Reason.STALE_TERM)
+            return Reason.STALE_TERM
         if pull.group != 0 or not 0 <= pull.fragment < self._num_fragments:
-            return AnswerDecline(pull=pull, reason=Reason.UNKNOWN_FRAGMENT)
+            return Reason.UNKNOWN_FRAGMENT
         self.due.pulled(pull.fragment)
-        stamp = repeated or self._stamps.get(pull.fragment)
-        if stamp is None:
-            return AnswerDecline(pull=pull, reason=Reason.NOT_READY)
+        if (stamp := repeated or self._stamps.get(pull.fragment)) is None:
+            return Reason.NOT_READY
         counters = self.counters.of(pull.fragment, stamp.totals)
         if counters.num_steps == 0:
-            return AnswerDecline(pull=pull, reason=Reason.NOT_READY)
+            return Reason.NOT_READY
         return AnswerPush(pull, stamp, counters, self._num_missed[pull.fragment])
 
     def accepted(self, stamp: Stamp) -> None:
@@ -402,13 +381,14 @@ class LearnerCore:
         step_s: float,
         overhead_s: float,
         data_places: LeasePlaces | None = None,
-    ) -> None:
-        """Queues this step's report, merged with any unsent one."""
+    ) -> StepReport:
+        """Returns this step's report, and queues it, merged with any unsent one."""
         step = self.local_step
         applied = self.known_global_steps
         newer = StepReport(step, 1, num_tokens, loss, step_s, overhead_s, applied, data_places)
         self._newest_report = newer
         self._report = merge_reports(self._report, newer)
+        return newer
 
     def _adopt(self, fragment: int, version: Version) -> None:
         self._versions[fragment] = version

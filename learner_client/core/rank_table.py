@@ -8,6 +8,7 @@ with equal values on every rank share one *column*, so whatever follows from tha
 import functools
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any
 
 Pattern = dict[str, int]
@@ -21,21 +22,19 @@ def split_row[V: Hashable](row: Mapping[str, V]) -> tuple[Pattern, list[V]]:
     return pattern, list(positions)
 
 
+@dataclass(eq=False)
 class RankTable[V: Hashable]:
     """The values of all ranks by name. They are JSON values, with tuples for lists and no objects.
 
-    Args:
+    Attributes:
         patterns: the distinct patterns, in the order of their first ranks.
         pattern_of: each rank's position in ``patterns``.
         values: each rank's distinct values.
     """
 
-    def __init__(
-        self, patterns: list[Pattern], pattern_of: list[int], values: Sequence[Sequence[Any]]
-    ) -> None:
-        self.patterns = patterns
-        self.pattern_of = pattern_of
-        self._values = values
+    patterns: list[Pattern]
+    pattern_of: list[int]
+    values: Sequence[Sequence[Any]]
 
     @classmethod
     def of(cls, rows: Iterable[Mapping[str, V]]) -> RankTable[V]:
@@ -50,12 +49,12 @@ class RankTable[V: Hashable]:
 
     def to_json(self) -> dict[str, Any]:
         """Returns the constructor's arguments by name. Checkpoints store them."""
-        return {"patterns": self.patterns, "pattern_of": self.pattern_of, "values": self._values}
+        return {"patterns": self.patterns, "pattern_of": self.pattern_of, "values": self.values}
 
     def renamed(self, rename: Callable[[str], str]) -> RankTable[V]:
         """Returns the same values under other names."""
         patterns = [{rename(name): at for name, at in x.items()} for x in self.patterns]
-        return RankTable(patterns, self.pattern_of, self._values)
+        return RankTable(patterns, self.pattern_of, self.values)
 
     @property
     def names(self) -> list[str]:
@@ -64,13 +63,13 @@ class RankTable[V: Hashable]:
 
     def row(self, rank: int) -> dict[str, V]:
         """Returns one rank's values by name."""
-        values = as_tuples(self._values[rank])
+        values = as_tuples(self.values[rank])
         return {name: values[at] for name, at in self.patterns[self.pattern_of[rank]].items()}
 
     @functools.cached_property
     def columns(self) -> dict[str, Column[V]]:
         """The column of each of the `names`."""
-        values = as_tuples(self._values)
+        values = as_tuples(self.values)
         ranks = defaultdict[int, list[int]](list)
         for rank, number in enumerate(self.pattern_of):
             ranks[number].append(rank)

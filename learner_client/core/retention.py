@@ -18,13 +18,7 @@ from collections.abc import Mapping
 
 from decoupled_diloco.errors import Reason
 from decoupled_diloco.values.versions import Version
-from learner_client.core.learner_core import (
-    AnswerDecline,
-    AnswerPush,
-    LearnerCore,
-    PullRequest,
-    Stamp,
-)
+from learner_client.core.learner_core import AnswerPush, LearnerCore, PullRequest, Stamp
 
 
 class Retention[T]:
@@ -45,16 +39,16 @@ class Retention[T]:
 
     def answer(
         self, core: LearnerCore, pull: PullRequest, most_copies: int, repeated: Stamp | None = None
-    ) -> AnswerPush | AnswerDecline:
+    ) -> AnswerPush | Reason:
         """Returns the core's answer, but declines if a push would cost steps that an update keeps.
 
         That happens only while updates are slow to come. ``most_copies`` is 0 if none are kept.
         """
         answer = core.pull(pull, repeated)
-        if isinstance(answer, AnswerDecline):
+        if isinstance(answer, Reason):
             return answer
         if any(x.global_step < pull.global_step for x in self._open.get(pull.fragment, ())):
-            return AnswerDecline(pull=pull, reason=Reason.NOT_READY)
+            return Reason.NOT_READY
         if not most_copies or pull.fragment in self._copies:
             return answer
         awaited = {p for p in self._copies if self._open.get(p)}
@@ -62,7 +56,7 @@ class Retention[T]:
         # The last room goes to the oldest work, so that no fragment starves.
         num_wanted = 1 if origins[pull.fragment] == min(origins.values()) else 2
         has_room = len(awaited) + num_wanted <= most_copies
-        return answer if has_room else AnswerDecline(pull=pull, reason=Reason.OUT_OF_MEMORY_BUDGET)
+        return answer if has_room else Reason.OUT_OF_MEMORY_BUDGET
 
     def is_in_flight_to(self, pull: PullRequest) -> bool:
         """Whether an earlier push may still reach the round of this pull."""

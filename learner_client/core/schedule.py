@@ -25,24 +25,17 @@ class Span:
     cooldown: int = 0
 
 
-def position_of(progress: RunProgress, *, round_steps: float) -> float:
-    """Returns the step of a schedule that makes ``round_steps`` steps per global step.
-
-    For a schedule that begins with a branch, ``progress`` is the run's part since then.
-    """
-    return progress.global_step * round_steps
-
-
 def length_of_run(progress: RunProgress, round_steps: float, total_tokens: int) -> float:
-    """Returns the position at the end of the run, or 0 if it has none.
+    """Returns the last step of a schedule of ``round_steps`` per global step; 0 without an end.
 
     With ``total_tokens`` it is an estimate, of which the position is the same share as the tokens.
     Learners that hold the same update get the same estimate, and so the same learning rate.
-    Until a round has committed, the estimate is ``total_tokens``. See also `position_of`.
+    Until a round has committed, the estimate is ``total_tokens``. For a schedule that begins with
+    a branch, ``progress`` is the run's part since then.
     """
     if not total_tokens:
         return progress.last_step * round_steps
-    reached = position_of(progress, round_steps=round_steps)
+    reached = progress.global_step * round_steps
     return reached / progress.share if reached and progress.share else total_tokens
 
 

@@ -38,7 +38,7 @@ from decoupled_diloco.values.fingerprints import check_fingerprints
 from learner_client import Island, Learner, OptimizerState, wait_for_settings
 from learner_client.config.environment import choose_mode, local_settings, read_environment
 from learner_client.core.connection import State
-from learner_client.core.schedule import ScheduleClock, length_of_run, position_of
+from learner_client.core.schedule import ScheduleClock, length_of_run
 from learner_client.core.trainer_count import (
     Count,
     Data,
@@ -381,7 +381,7 @@ class LearnerCallback:
         A run without an end has the length 0, which only an unchanged script's limit replaces.
         """
         run = self.learner.settings
-        reached = position_of(self._progress, round_steps=self._steps_per_global_step)
+        reached = self._progress.global_step * self._steps_per_global_step
         length = length_of_run(self._progress, self._steps_per_global_step, run.total_tokens)
         is_settled = not run.total_tokens or reached >= _SETTLING_SYNCS * run.sync_interval
         if length and is_settled and not self._has_warned_of_limit:

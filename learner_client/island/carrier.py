@@ -183,17 +183,16 @@ class IslandCarrier(Carrier[PublishedHandle, Capture, ResidualHandle]):
         return published
 
     def write(
-        self, fragment: Fragment, published: PublishedHandle, pushed: Capture | None = None
+        self,
+        fragment: Fragment,
+        published: PublishedHandle,
+        since: Capture | PublishedHandle | None = None,
     ) -> None:
-        """Writes a published copy into the model, and keeps the steps since ``pushed``, if given.
+        """Writes a published copy into the model, and keeps the steps after ``since``, if given.
 
-        It waits for the other ranks only if the update was not staged in the background.
+        It waits for the other ranks only if that was not staged in the background.
         """
-        self._mover.write(fragment, published, pushed)
-
-    def rebase(self, fragment: Fragment, published: PublishedHandle, base: PublishedHandle) -> None:
-        """Like `write`, but keeps all steps since ``base``. It waits for the other ranks."""
-        self._mover.write(fragment, published, base)
+        self._mover.write(fragment, published, since)
 
     def stage_pushed(self, fragment: Fragment, published: PublishedHandle, pushed: Capture) -> None:
         """Prepares ``pushed`` on all ranks in the background, so that `write` need not wait."""

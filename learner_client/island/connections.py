@@ -36,7 +36,7 @@ _CHECK_AFTER_S: Final = 1.0
 
 def search_of(options: LearnerOptions) -> Search | None:
     """Returns how a rank connects, or None if only rank 0 can."""
-    if options.is_local or options._transport:
+    if options.is_local:
         return None
     return lambda address: LeaderSearch(
         address,

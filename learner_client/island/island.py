@@ -62,7 +62,7 @@ from learner_client.monitoring.status import LearnerStatus
 from learner_client.options import LearnerOptions
 from learner_client.participant import Participant, Step
 from learner_client.services import termination
-from learner_client.services.hooks import StepHooks, optimizer_options
+from learner_client.services.hooks import StepHooks
 from learner_client.services.schedule import GlobalSchedule
 from learner_client.services.script import ScriptWarning
 from learner_client.session import CLOSE_S, Session
@@ -211,14 +211,12 @@ class Island(Participant):
         if placement is not None and isinstance(inner_state, OptimizerState):
             inner_state.use_model(module)
         declared_groups = data_parallel and find_batch_groups(ranks, parts=(), given=data_parallel)
-        hooks = StepHooks(module, optimizer, tokens_per_step, weight_copies)
-        copy_options = optimizer_options(inner_state, hooks, weight_copies)
+        hooks = StepHooks(module, optimizer, tokens_per_step, inner_state, weight_copies)
         super().__init__(
             resolved,
             hooks,
             GlobalSchedule(scheduler, scheduler_steps),
             model=parts_of(model)[0],
-            optimizers=copy_options.get("optimizers", ()),
             rank=ranks.rank,
         )
         self._versions: dict[int, Version] = {}
@@ -235,7 +233,8 @@ class Island(Participant):
                 search=search_of(resolved),
                 frozen_weights=resolved.frozen_weights,
                 check_updates=check_updates,
-                **copy_options,
+                optimizers=hooks.optimizers,
+                weight_copies=hooks.weight_copies,
             )
             self._transfers = self._parameters.own.transfers
             blocks = blocks_in(module)
@@ -246,14 +245,8 @@ class Island(Participant):
             self.data = IslandData(ranks, groups, lambda: self._root.data, self._share_state)
             self.data_parallel = self.data.group
             self._passes = self._create_passes(self.data)
-            if (own_state := inner_state or hooks.inner_state) is not None:
-                registry_arguments = (
-                    module,
-                    own_state,
-                    stateful,
-                    self._position,
-                    copy_options["weight_copies"],
-                )
+            if (state := hooks.inner_state) is not None:
+                registry_arguments = module, state, stateful, self._position, hooks.weight_copies
                 self._registry = IslandRegistry(
                     ranks, self._calls, self._parameters, *registry_arguments
                 )

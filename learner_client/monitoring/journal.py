@@ -11,7 +11,9 @@ from decoupled_diloco.telemetry.journal import Journal
 from decoupled_diloco.values.versions import Version
 from learner_client.core.connection import Change
 from learner_client.core.leadership import Move
+from learner_client.core.reports import StepReport
 from learner_client.state.exchange import Exchange
+from learner_client.state.view import View
 
 
 class LearnerJournal(Journal):
@@ -29,7 +31,7 @@ class LearnerJournal(Journal):
     def __init__(self, path: Path | None) -> None:
         super().__init__(path)
         self._versions: dict[int, Version] = {}
-        self._calls_at_join = self._total_global_steps = 0
+        self._calls_at_join = 0
         self._error: DilocoError | None = None
         self.write("start", pid=os.getpid())
 
@@ -55,35 +57,18 @@ class LearnerJournal(Journal):
     def on_join(self, exchange: Exchange) -> None:
         """Records that the learner has received the published parameters and starts training."""
         self._calls_at_join = num_calls()
-        self._total_global_steps = exchange.grant.settings.total_global_steps
         self.write(
             "joined",
             incarnation=str(exchange.grant.incarnation),
             local_step=exchange.core.local_step,
             shard=exchange.grant.shard,
             global_step=exchange.core.global_step,
-            total_global_steps=self._total_global_steps,
+            total_global_steps=exchange.grant.settings.total_global_steps,
             **_run_tokens(exchange),
         )
 
-    def on_step(
-        self,
-        exchange: Exchange,
-        *,
-        num_tokens: int,
-        loss: float | None,
-        step_s: float,
-        overhead_s: float,
-    ) -> None:
-        """Records an inner step, with the versions applied since the previous one.
-
-        Args:
-            exchange: the learner's state.
-            num_tokens: tokens of the step.
-            loss: training loss; None if the script reports none.
-            step_s: duration of the whole loop iteration, seconds.
-            overhead_s: the part of it spent inside ``learner.step``.
-        """
+    def on_step(self, exchange: Exchange, step: StepReport) -> None:
+        """Records an inner step, with the versions applied since the previous one."""
         if self._path is None:
             return
         core = exchange.core
@@ -93,12 +78,12 @@ class LearnerJournal(Journal):
             "step",
             local_step=core.local_step,
             global_step=core.global_step,
-            loss=loss if loss is not None and math.isfinite(loss) else None,
+            loss=step.loss if step.loss is not None and math.isfinite(step.loss) else None,
             learning_rate=exchange.signals.learning_rate,
-            num_tokens=num_tokens,
-            step_s=step_s,
-            compute_s=step_s - overhead_s,
-            overhead_s=overhead_s,
+            num_tokens=step.num_tokens,
+            step_s=step.step_s,
+            compute_s=step.step_s - step.overhead_s,
+            overhead_s=step.overhead_s,
             state="online" if exchange.connection.online else "offline",
             incarnation=str(exchange.grant.incarnation),
             applied=[
@@ -109,16 +94,14 @@ class LearnerJournal(Journal):
             **_run_tokens(exchange),
         )
 
-    def on_leave(
-        self, *, local_step: int, finished: bool, draining: bool, calls_in_training: int
-    ) -> None:
+    def on_leave(self, view: View, *, draining: bool, calls_in_training: int) -> None:
         """Records that the learner has left the run cleanly."""
         self.write(
             "stop",
-            local_step=local_step,
-            finished=finished,
+            local_step=view.local_step,
+            finished=view.finished,
             draining=draining,
-            total_global_steps=self._total_global_steps,  # Rotation may remove the join.
+            total_global_steps=view.settings.total_global_steps,  # Rotation may remove the join.
             network_calls=num_calls() - self._calls_at_join,
             network_calls_in_training=calls_in_training,
         )

@@ -12,6 +12,7 @@ import socketserver
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass
 from http import HTTPStatus
 from typing import Final
 from wsgiref.simple_server import WSGIRequestHandler, WSGIServer
@@ -91,28 +92,20 @@ TABLE: Final[tuple[MetricSpec, ...]] = (
 )
 
 
+@dataclass(eq=False, repr=False)
 class LearnerCollector(Collector):
     """Collects one learner's metrics. Every series has the label ``learner``.
 
-    Args:
+    Attributes:
         meter: measures the time inside ``learner.step``.
         security: provides the certificates' validity.
         data_wait_s: returns the seconds that the training has waited for data leases.
     """
 
-    def __init__(
-        self,
-        learner_id: str,
-        exchange: Exchange,
-        meter: OverheadMeter,
-        security: Security = PLAINTEXT,
-        data_wait_s: Callable[[], float] = lambda: 0.0,
-    ) -> None:
-        self._learner_id = learner_id
-        self._exchange = exchange
-        self._meter = meter
-        self._security = security
-        self._data_wait_s = data_wait_s
+    exchange: Exchange
+    meter: OverheadMeter
+    security: Security = PLAINTEXT
+    data_wait_s: Callable[[], float] = lambda: 0.0
 
     def describe(self) -> Iterable[Metric]:
         """Returns metric names and types, without values."""
@@ -122,15 +115,15 @@ class LearnerCollector(Collector):
         """Returns the current values of all metrics."""
         sheet = self._sheet()
         sheet.build_info("learner")
-        _CERTIFICATES.put(sheet, self._security.look())
-        exchange = self._exchange
-        meter = self._meter
+        _CERTIFICATES.put(sheet, self.security.look())
+        exchange = self.exchange
+        meter = self.meter
         status = status_of(exchange, "")
         counts = exchange.counts
         for state in State:
             sheet.put("diloco_learner_state", state is status.state, state=str(state))
         sheet.put("diloco_learner_online", status.online)
-        sheet.put("diloco_learner_offline_seconds_total", counts.offline.seconds)
+        sheet.put("diloco_learner_offline_seconds_total", exchange.connection.offline_s)
         sheet.put("diloco_learner_term", status.term)
         sheet.put("diloco_learner_global_step", status.global_step)
         sheet.put("diloco_learner_step", status.local_step)
@@ -140,7 +133,7 @@ class LearnerCollector(Collector):
             sheet.put("diloco_learner_loss", counts.loss)
         sheet.put("diloco_learner_loop_seconds_total", meter.loop_s)
         sheet.put("diloco_learner_overhead_seconds_total", meter.inside_s)
-        for reason, seconds in (("join", meter.join_s), ("data", self._data_wait_s())):
+        for reason, seconds in (("join", meter.join_s), ("data", self.data_wait_s())):
             sheet.put("diloco_learner_sync_wait_seconds_total", seconds, reason=reason)
         sheet.put("diloco_learner_network_calls_total", num_calls())
         sheet.put("diloco_learner_training_thread_calls_total", meter.num_calls)
@@ -156,7 +149,7 @@ class LearnerCollector(Collector):
         return sheet.families()
 
     def _sheet(self) -> Sheet:
-        return Sheet(TABLE, learner=self._learner_id)
+        return Sheet(TABLE, learner=self.exchange.learner_id)
 
 
 _served: dict[int, Collector] = {}

@@ -19,7 +19,7 @@ class LearnerStatus:
         online: whether the synchronizer is reachable.
         reason: a stable code for why the learner is waiting or offline, or empty.
         detail: a human-readable explanation of ``reason``.
-        address: address of the current synchronizer. Empty with a custom transport.
+        address: address of the current synchronizer. Empty in local mode.
         term: the leader's term at the last join, or 0 before the first.
         global_step: global step of the newest applied update.
         local_step: inner steps on this learner's data shard, across restarts.

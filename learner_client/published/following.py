@@ -4,7 +4,6 @@ import asyncio
 import contextlib
 import logging
 import os
-import random
 import threading
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
@@ -265,7 +264,7 @@ class Follower:
                 raise error
             if reminder.is_due():
                 _LOG.warning("%s: waiting for the synchronizer: %s", _NAME, error)
-            await asyncio.sleep(self._calls.pause_s(backoff.failed(random.random())))
+            await self._calls.back_off(backoff)
 
     async def _close(self) -> None:
         await cancel(*self._tasks)

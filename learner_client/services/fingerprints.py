@@ -1,11 +1,14 @@
 """Takes a fingerprint of each inner step's batch, without ever waiting for a GPU.
 
 The fingerprints of a process's first `OPENING_STEPS` batches are its *opening*. Equal openings show
-that two learners, or a learner before and after a restart, train on the same data.
+that two learners, or a learner before and after a restart, train on the same data. The leader
+compares the openings of all learners with each other, and each with the same learner's first one.
+An opening ``recurs`` if its batches came again in a later epoch.
 """
 
 import atexit
 import contextlib
+import hashlib
 import itertools
 import os
 import sys
@@ -18,12 +21,16 @@ from typing import Final
 import torch
 from torch import Tensor, nn
 
-from learner_client.core.openings import OPENING_STEPS, OpeningRecorder
+from decoupled_diloco.values.fingerprints import Opening
 from learner_client.data.contents import MAX_VALUES, checksum, thin_out, values_in
 from learner_client.model.devices import LateCopy, has_streams, is_capturing
 from learner_client.model.tensors import local_tensor
-from learner_client.private_names import Warn, log_warning, private_name
+from learner_client.private_names import private_name
 from learner_client.services.script import Script
+
+OPENING_STEPS: Final = 12
+_MIN_DISTINCT: Final = 4
+"""With fewer different batches, openings could match by chance, or the batches be dummies."""
 
 _MAX_EVENTS: Final = 100_000
 """Calls and returns after which a step's inputs are given up, which bounds the cost of looking."""
@@ -32,63 +39,47 @@ _MAX_EVENTS: Final = 100_000
 _Sample = int | LateCopy
 """The checksum of some elements of a tensor, or their copy on its way from a GPU."""
 
-# Samples the model's inputs, so that the leader can warn of equal or replayed batches.
-#
-# The `fingerprints` module computes each process's opening, and ``recurs`` means that the opening's
-# batches came again in a later epoch. The leader compares the openings of all learners with each
-# other, and each opening with the same learner's first one.
+
+class OpeningRecorder:
+    """Collects the first fingerprints, then watches for one of them to come again.
+
+    Args:
+        local_step: the learner's local step when the process began.
+
+    Attributes:
+        opening: None until it is complete. It stays None if the batches hardly vary.
+        is_done: whether further fingerprints can change nothing.
+    """
+
+    def __init__(self, local_step: int) -> None:
+        self.opening: Opening | None = None
+        self.is_done = False
+        self._local_step = local_step
+        self._first: list[int] = []
+
+    def observe(self, fingerprint: int) -> None:
+        """Records the fingerprint of the next inner step."""
+        if self.is_done:
+            return
+        if self.opening is not None:
+            if fingerprint in self._first:
+                self.opening = self.opening._replace(recurs=True)
+                self.is_done = True
+            return
+        self._first.append(fingerprint)
+        if len(self._first) < OPENING_STEPS:
+            return
+        num_distinct = len(set(self._first))
+        self.is_done = num_distinct < OPENING_STEPS
+        if num_distinct >= _MIN_DISTINCT:
+            digest = int.from_bytes(hashlib.sha256(str(self._first).encode()).digest()[:7])
+            self.opening = Opening(digest, self._local_step, recurs=self.is_done)
 
 
 class SameBatches:
-    """Reports the opening of this process's batches. In an island, only rank 0 does."""
+    """Reports the opening of this process's batches. In an island, only rank 0 does.
 
-    def __init__(self, script: Script) -> None:
-        self._script = script
-        self._fingerprints = BatchFingerprints()
-        self._recorder: OpeningRecorder | None = None
-
-    def on_join(self) -> None:
-        """Begins to sample. Only an ``nn.Module`` shows its batches."""
-        session = self._script.session
-        model = self._script.model
-        if session is None or self._script.options.is_local or not isinstance(model, nn.Module):
-            return
-        self._recorder = OpeningRecorder(session.view.local_step)
-        self._fingerprints.start(model, self._script.warn)
-
-    def on_batch(self, batch: object) -> None:
-        """Keeps a sample, in case the model's inputs cannot be seen."""
-        self._fingerprints.on_batch(batch)
-
-    def before_step(self, is_leased: Callable[[], bool]) -> None:
-        """Puts the opening into the step's report, and the learner's first into its checkpoints."""
-        # The leader hands out leased data, and rightly hands out a lost lease again.
-        if self._recorder is not None and is_leased():
-            self._recorder = None
-            self._fingerprints.stop()
-        if (recorder := self._recorder) is None:
-            return
-        for fingerprint in self._fingerprints.after_step():
-            recorder.observe(fingerprint)
-        if recorder.is_done:
-            self._fingerprints.stop()
-        position = self._script.position
-        opening = recorder.opening
-        if opening is not None and position.first_opening in (None, opening._replace(recurs=False)):
-            position.first_opening = opening
-        self._script.probe.opening = opening
-
-    def after_step(self) -> None:
-        """Prepares to sample the next forward pass."""
-        self._fingerprints.look_ahead()
-
-    def on_leave(self) -> None:
-        """Removes the profile function."""
-        self._fingerprints.stop()
-
-
-class BatchFingerprints:
-    """Samples the inputs of a step's first forward pass that computes gradients.
+    It samples the inputs of a step's first forward pass that computes gradients.
 
     The model's inputs are the batch as it is really trained on, however the script loads it. A hook
     would stay on the model and break TorchScript, so a profile function waits for the call instead,
@@ -96,7 +87,9 @@ class BatchFingerprints:
     batch that ``batches`` yielded is used.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, script: Script) -> None:
+        self._script = script
+        self._recorder: OpeningRecorder | None = None
         self._modules: set[int] = set()
         self._module_call: CodeType | None = None
         self._inputs: list[_Sample] = []
@@ -106,18 +99,24 @@ class BatchFingerprints:
         self._is_sampling = False
         self._has_seen_inputs = False
 
-    def start(self, model: nn.Module, warn: Warn = log_warning) -> None:
+    def on_join(self) -> None:
         """Begins to sample, from the second step. The first may include a warm-up or compiling."""
+        session = self._script.session
+        model = self._script.model
+        # Only an ``nn.Module`` shows its batches.
+        if session is None or self._script.options.is_local or not isinstance(model, nn.Module):
+            return
+        self._recorder = OpeningRecorder(session.view.local_step)
         # A LightningModule, for one, is never called itself.
         self._modules = {id(x) for x in (model, *model.children())}
         self._module_call = private_name(
             "torch.nn:Module._wrapped_call_impl.__code__",
             without="only the batches that batches() yields are checked for repeats",
-            warn=warn,
+            warn=self._script.warn,
         )
 
     def stop(self) -> None:
-        """Stops sampling. Idempotent."""
+        """Stops sampling, and removes the profile function. Idempotent."""
         self._stop_looking()
         self._modules = set()
         self._is_sampling = False
@@ -126,11 +125,29 @@ class BatchFingerprints:
         self._steps.clear()
 
     def on_batch(self, batch: object) -> None:
-        """Takes a batch that ``batches`` yields."""
+        """Keeps a sample of a batch that ``batches`` yields, in case the inputs cannot be seen."""
         if self._is_sampling and not self._has_seen_inputs:
             _add_samples(batch, self._yielded)
 
-    def after_step(self) -> Iterator[int]:
+    def before_step(self, is_leased: Callable[[], bool]) -> None:
+        """Puts the opening into the step's report, and the learner's first into its checkpoints."""
+        # The leader hands out leased data, and rightly hands out a lost lease again.
+        if self._recorder is not None and is_leased():
+            self._recorder = None
+            self.stop()
+        if (recorder := self._recorder) is None:
+            return
+        for fingerprint in self._end_step():
+            recorder.observe(fingerprint)
+        if recorder.is_done:
+            self.stop()
+        position = self._script.position
+        opening = recorder.opening
+        if opening is not None and position.first_opening in (None, opening._replace(recurs=False)):
+            position.first_opening = opening
+        self._script.probe.opening = opening
+
+    def _end_step(self) -> Iterator[int]:
         """Ends an inner step, and yields the fingerprints that have become known, in order."""
         self._stop_looking()
         self._num_steps += 1
@@ -143,7 +160,7 @@ class BatchFingerprints:
             known = self._steps.popleft()
             yield hash(tuple(x if isinstance(x, int) else checksum(*x.result()) for x in known))
 
-    def look_ahead(self) -> None:
+    def after_step(self) -> None:
         """Prepares for the next step's batch. Call it last in a step, since it slows calls down."""
         # Sample the first N steps, and then every N-th. Any repetition of those N batches
         # includes a sampled step.
@@ -177,7 +194,7 @@ class _Thread(threading.local):
     """A thread has one profile function, but may train several learners."""
 
     def __init__(self) -> None:
-        self.looking: set[BatchFingerprints] = set()
+        self.looking: set[SameBatches] = set()
         self.module_call: CodeType | None = None
         self.num_events = 0
 
@@ -204,7 +221,7 @@ def _hide_from_compiler() -> None:
     """
     if skip_code := getattr(sys.modules.get("torch._dynamo.eval_frame"), "skip_code", None):
         skip_code(_on_event.__code__)
-        skip_code(BatchFingerprints._on_call.__code__)
+        skip_code(SameBatches._on_call.__code__)
 
 
 def _unset_profile() -> None:

@@ -1,7 +1,6 @@
 """Hooks the script's optimizer, so that each of its steps ends an inner step."""
 
 from collections.abc import Callable, Sequence
-from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -9,7 +8,7 @@ from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
 from decoupled_diloco.errors import Reason, UsageError
-from learner_client.model.inner_state import OptimizerState
+from learner_client.model.inner_state import InnerState, OptimizerState
 from learner_client.model.optimizers import hookable_layers
 from learner_client.model.weight_copies import WeightCopiesAdapter
 
@@ -18,7 +17,9 @@ class StepHooks:
     """Ends an inner step whenever the last of the optimizers has stepped.
 
     Attributes:
-        inner_state: the optimizers' state, or None if there is no optimizer to hook.
+        inner_state: the given state, or else that of the hooked optimizers, if there are any.
+        optimizers: the hooked ones, or else those of the given state, if it shows them.
+        weight_copies: the given adapter, or else that of the optimizers' state.
 
     Raises:
         UsageError: ``CONFIG_CONFLICT`` for conflicting ``Learner`` arguments, and the errors of
@@ -30,6 +31,7 @@ class StepHooks:
         model: object,
         optimizer: Optimizer | Sequence[Optimizer] | None,
         tokens_per_step: int | Callable[[], int | Tensor] | None,
+        inner_state: InnerState | None,
         weight_copies: WeightCopiesAdapter | None,
     ) -> None:
         if (optimizer is None) != (tokens_per_step is None):
@@ -37,12 +39,12 @@ class StepHooks:
                 "give optimizer and tokens_per_step together, since merges are weighted by tokens; "
                 "or neither, and call learner.step(num_tokens=...) after each optimizer step"
             )
-        self.inner_state: OptimizerState | None = None
+        self._hooked: OptimizerState | None = None
         if optimizer is not None:
             if not isinstance(model, nn.Module):
                 raise _conflict("optimizers are hooked for an nn.Module only; call learner.step")
-            self.inner_state = OptimizerState(model, optimizer, weight_copies=weight_copies)
-            last = self.inner_state.optimizers[-1]
+            self._hooked = OptimizerState(model, optimizer, weight_copies=weight_copies)
+            last = self._hooked.optimizers[-1]
             self._layers = hookable_layers(last)
             if not self._layers:
                 raise _conflict(
@@ -50,6 +52,12 @@ class StepHooks:
                     "tokens_per_step, pass inner_state=OptimizerState(model, optimizer), and call "
                     "learner.step(num_tokens=...) after each optimizer step"
                 )
+        self.inner_state = inner_state or self._hooked
+        self.optimizers: Sequence[Optimizer] = ()
+        self.weight_copies = weight_copies
+        if isinstance(state := self._hooked or inner_state, OptimizerState):
+            self.optimizers = state.optimizers
+            self.weight_copies = state.weight_copies if weight_copies is None else weight_copies
         self._tokens = tokens_per_step or 0
         if not callable(self._tokens) and self._tokens < 0:
             raise UsageError(
@@ -66,7 +74,7 @@ class StepHooks:
 
     def attach(self, step: Callable[[int | Tensor], None]) -> None:
         """Calls ``step`` with the tokens of every inner step from now on."""
-        state = self.inner_state
+        state = self._hooked
         if state is None:
             return
 
@@ -103,17 +111,6 @@ class StepHooks:
                 "optimizer.step is hooked, so learner.step would count this step twice; leave out "
                 "the call, or optimizer and tokens_per_step"
             )
-
-
-def optimizer_options(
-    inner_state: object, hooks: StepHooks, weight_copies: WeightCopiesAdapter | None
-) -> dict[str, Any]:
-    """Returns the arguments with which ``ModuleParameters`` finds the optimizers' weight copies."""
-    for state in (hooks.inner_state, inner_state):
-        if isinstance(state, OptimizerState):
-            copies = state.weight_copies if weight_copies is None else weight_copies
-            return {"optimizers": state.optimizers, "weight_copies": copies}
-    return {"weight_copies": weight_copies}
 
 
 def _conflict(message: str) -> UsageError:

@@ -99,6 +99,7 @@ class OwnSchedule:
     Attributes:
         num_calls: the calls that have made their passes. The learner counts them.
         is_rate_computed: whether the rate has changed within a call, without any scheduler.
+        is_optimizer_loaded: whether the script has loaded a checkpoint of its own before the join.
     """
 
     def __init__(
@@ -123,13 +124,8 @@ class OwnSchedule:
         self._final_states = weakref.WeakKeyDictionary[LRScheduler, dict[str, Any]]()
         self._counts_at_join: dict[LRScheduler, int] = {}
         self._hooks = contextlib.ExitStack()
-        self._is_optimizer_loaded = self._has_stepped = self._is_prepared = False
+        self.is_optimizer_loaded = self._has_stepped = self._is_prepared = False
         self._begins_with_branch = self._is_stage = False
-
-    def before_join(self, *, restores_itself: bool) -> None:
-        """Notes whether the script has loaded a checkpoint of its own."""
-        has_state = any(getattr(each, "state", None) for each in self._optimizers)
-        self._is_optimizer_loaded = restores_itself or has_state
 
     def on_peer(self, encoded: EncodedPosition) -> None:
         """Takes the schedule from another site's record, because this one has none."""
@@ -337,7 +333,7 @@ class OwnSchedule:
             is_over = (is_parents or not has_end) and is_spent(scheduler, count)
             if not (is_over or self._is_restored(scheduler)):
                 behind[scheduler] = count
-        if self._is_optimizer_loaded:  # Its rates are from later, and must not decay twice.
+        if self.is_optimizer_loaded:  # Its rates are from later, and must not decay twice.
             rewind([scheduler for scheduler in behind if not count_of(scheduler)])
         # A script that counts its own steps takes all of them again, and would overrun the end.
         self._move(behind, is_bounded=not has_end)
@@ -360,11 +356,11 @@ class OwnSchedule:
 
     def _is_restored(self, scheduler: LRScheduler) -> bool:
         """Whether the script has moved a scheduler. One in ``stateful`` is as old as its file."""
-        unmoved = 0 if self._is_optimizer_loaded else _MAX_SKIPPED_STEPS + self.num_calls
+        unmoved = 0 if self.is_optimizer_loaded else _MAX_SKIPPED_STEPS + self.num_calls
         return count_of(scheduler) > unmoved and scheduler not in self._stateful
 
     def _check_rate(self, previous: _Record, rate: float | None) -> None:
-        if self._schedulers or self._is_optimizer_loaded or rate is None or previous.rate is None:
+        if self._schedulers or self.is_optimizer_loaded or rate is None or previous.rate is None:
             return
         progress = self._progress()
         global_step, share = previous.progress

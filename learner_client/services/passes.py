@@ -20,9 +20,11 @@ import logging
 import math
 import weakref
 from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass
 from typing import Any, Final, cast
 
 import torch
+from torch import Tensor, nn
 
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.settings import RunSettings
@@ -31,7 +33,6 @@ from learner_client.data.dividing import DividedCursor, Divider, Fleet, is_map_s
 from learner_client.data.leased_data import LeasedData
 from learner_client.data.loaders import inspection
 from learner_client.data.loaders.reader import Reader
-from learner_client.services.gradients import Gradients
 from learner_client.services.script import Script
 from learner_client.step.rest import Outcome
 
@@ -45,14 +46,13 @@ _PARTS_OF_A_PASS: Final = 1_000_000
 _MAX_ACCUMULATED: Final = 64
 
 
+@dataclass
 class OneProcess:
     """The `Fleet` of a learner that is no island."""
 
+    _data: Callable[[], LeasedData]
     group = (0, 1)
     are_all_reading = True
-
-    def __init__(self, data: Callable[[], LeasedData]) -> None:
-        self._data = data
 
     def on_root[T](self, work: Callable[[LeasedData], T]) -> T:
         """See `Fleet`."""
@@ -63,16 +63,56 @@ class OneProcess:
         return [value]
 
 
+class Gradients:
+    """Returns a model's gradients to what the batches before a stand-in have left.
+
+    It writes in place, because DDP's buckets and CUDA graphs may hold the tensors.
+    """
+
+    def __init__(self, model: object) -> None:
+        self._model = model
+        self._is_accumulating = False
+        self._kept: dict[Tensor, Tensor] | None = None  # None unless a stand-in has come.
+
+    def before_stand_in(self) -> None:
+        """Copies the gradients, unless a step has used them already."""
+        if self._kept is None:
+            pending = self._list_parameters() if self._is_accumulating else []
+            self._kept = {x: x.grad.detach().clone() for x in pending if x.grad is not None}
+
+    def before_batch(self) -> None:
+        """Undoes the stand-ins since the last batch that is to be trained."""
+        self._is_accumulating = True
+        kept = self._kept
+        self._kept = None
+        if kept is None:
+            return
+        for parameter in self._list_parameters():
+            if parameter.grad is None:
+                parameter.grad = kept.get(parameter)
+            elif parameter in kept:
+                parameter.grad.detach().copy_(kept[parameter])
+            else:
+                parameter.grad.detach().zero_()
+
+    def on_step(self) -> None:
+        """Notes that a step has trained the batches so far."""
+        self._is_accumulating = False
+        self._kept = None
+
+    def _list_parameters(self) -> list[nn.Parameter]:
+        return list(self._model.parameters()) if isinstance(self._model, nn.Module) else []
+
+
+@dataclass(eq=False)
 class Passes:
     """The calls of ``batches`` in one process.
 
-    Args:
+    Attributes:
         fleet: reaches the leases and the other ranks.
         meet: rests at the next meeting. It returns None if the caller is not the training thread.
         adopt: overwrites the weights with the published ones.
         follow_run: brings the run's progress to the schedulers on all ranks.
-
-    Attributes:
         has_untrained_stand_in: whether the newest batch is one, and no step has followed it.
         gradients: those of the batches that await their step.
         is_seeded: whether the script has asked for a seed of its own to draw its data.
@@ -81,29 +121,22 @@ class Passes:
         samples_per_step: the leased samples in the fullest step of the newest divided loader, or 0.
     """
 
-    def __init__(
-        self,
-        script: Script,
-        fleet: Fleet,
-        *,
-        meet: Callable[[], Outcome | None],
-        adopt: Callable[[], None],
-        follow_run: Callable[[], None],
-    ) -> None:
-        self.script = script
-        self.fleet = fleet
-        self.meet = meet
-        self.adopt = adopt
-        self.has_untrained_stand_in = False
-        self.gradients = Gradients(script.model)
-        self.follow_run = follow_run
-        self.is_seeded = False
-        self.is_complete = False
-        self.has_length = False
-        self.samples_per_step = 0
-        self.recorded_epochs = 0.0
-        """The passes that earlier calls have made over recorded loaders."""
-        self._divider = Divider(fleet)
+    script: Script
+    fleet: Fleet
+    meet: Callable[[], Outcome | None]
+    adopt: Callable[[], None]
+    follow_run: Callable[[], None]
+    has_untrained_stand_in: bool = False
+    is_seeded: bool = False
+    is_complete: bool = False
+    has_length: bool = False
+    samples_per_step: int = 0
+    recorded_epochs: float = 0.0
+    """The passes that earlier calls have made over recorded loaders."""
+
+    def __post_init__(self) -> None:
+        self.gradients = Gradients(self.script.model)
+        self._divider = Divider(self.fleet)
         self._calls: weakref.WeakSet[Call[Any]] = weakref.WeakSet()
         self._asked_at = 0
         self._has_trained_so = False
@@ -308,15 +341,12 @@ class Call[T](Cursor[T]):
                 elif isinstance(self.cursor, DividedCursor):
                     self._passes.follow_run()  # Only rank 0 may know that the run has ended.
                 is_empty = outcome is Outcome.MET and self.needs_batch
-                if (
-                    is_empty
-                    and isinstance(self.cursor, DividedCursor)
-                    and self.cursor.division.head
-                ):
+                division = self.cursor.division if isinstance(self.cursor, DividedCursor) else None
+                if is_empty and division is not None and division.head:
                     self.has_stood_in = self._passes.has_untrained_stand_in = True
                     self._passes.gradients.before_stand_in()
                     _LOG.warning(_STAND_IN_LINE)
-                    return cast("T", self.cursor.division.load_head())
+                    return cast("T", division.load_head())
                 if outcome is not Outcome.LEASED:
                     self._end(outcome)
                     raise

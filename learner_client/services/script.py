@@ -23,6 +23,7 @@ ScriptWarning = tuple[str, str]
 """A reason code and a message."""
 
 
+@dataclass(eq=False)
 class LoopProbe:
     """Reads the learning rate and the epochs of each inner step. An island reports rank 0's.
 
@@ -34,14 +35,15 @@ class LoopProbe:
         uses_muon: see `Signals`.
     """
 
-    def __init__(self, position: DataPosition, optimizers: Sequence[Optimizer] = ()) -> None:
-        self.recorded_rate: float | None = None
-        self.recorded_epochs: float | None = None
-        self.steps_left: int | None = None
-        self.opening: Opening | None = None
-        self.uses_muon = uses_muon(optimizers)
-        self._position = position
-        self._optimizers = optimizers
+    _position: DataPosition
+    _optimizers: Sequence[Optimizer]
+    recorded_rate: float | None = None
+    recorded_epochs: float | None = None
+    steps_left: int | None = None
+    opening: Opening | None = None
+
+    def __post_init__(self) -> None:
+        self.uses_muon = uses_muon(self._optimizers)
 
     def signals(self, loaders: LoaderNotes | None = None) -> Signals:
         """Describes an inner step, with all ranks' ``loaders``. Call it before schedulers move."""

@@ -1,7 +1,7 @@
 """Lets a trainer's callback read the run's state, and store its step count with the data shard."""
 
 from collections.abc import Callable
-from dataclasses import asdict
+from dataclasses import asdict, dataclass
 from typing import Any, Final
 
 from decoupled_diloco.errors import Reason
@@ -18,26 +18,22 @@ STAGE_ADVICE: Final = (
 )
 
 
+@dataclass(eq=False)
 class TrainerRecord:
     """The part of a ``Learner`` or ``Island`` that serves `LearnerCallback`.
 
-    The count is stored with the data position, in checkpoints and at the leader. ``call`` runs a
+    The count is stored with the data position, in checkpoints and at the leader. ``_call`` runs a
     function on the session, and returns its JSON result on every rank.
     """
 
-    def __init__(
-        self,
-        script: Script,
-        view: Callable[[], View],
-        call: Callable[[str, Callable[[Session], Any]], Any],
-        ending: Ending,
-    ) -> None:
-        self.ending = ending
-        self._script = script
-        self._view = view
-        self._call = call
-        self.options = script.options
-        self.is_root = not script.rank
+    _script: Script
+    _view: Callable[[], View]
+    _call: Callable[[str, Callable[[Session], Any]], Any]
+    ending: Ending
+
+    def __post_init__(self) -> None:
+        self.options = self._script.options
+        self.is_root = not self._script.rank
 
     @property
     def progress(self) -> RunProgress:
@@ -53,7 +49,7 @@ class TrainerRecord:
     def declare_trainer(self) -> None:
         """Lets a restored run prefer its own optimizer state to the trainer's. Call it first."""
         if self._script.session is not None:
-            self._script.session.states.declare_trainer()
+            self._script.session.states.has_trainer = True
 
     def is_run_restored(self) -> bool:
         """Whether the run has gone back to a snapshot, or begun at one. All ranks call it."""

@@ -6,8 +6,10 @@ alternate, and training ignores both. Only `fail` reaches the script: the next s
 error. A drain or the run's end arrives through `on_event`, from either thread or from SIGTERM.
 """
 
+import contextlib
 import logging
 import threading
+import time
 from collections import deque
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
@@ -16,10 +18,9 @@ from typing import Final
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.telemetry.logs import StartUp
 from decoupled_diloco.v1.synchronizer_pb2 import LeaveResponse
-from learner_client.core.connection import Change, Connection, Event, State
+from learner_client.core.connection import TRANSITIONS, Change, Event, State
 from learner_client.core.progress import ProgressMeter
 from learner_client.state.errands import Errands
-from learner_client.state.totals import OfflineTime
 
 _LOG = logging.getLogger("learner_client")
 
@@ -29,14 +30,19 @@ _MAX_PENDING: Final = 16
 _MAX_CHARACTERS: Final = 1000
 
 
-class SharedConnection(Connection):
-    """Guards the pure `Connection` with a lock, and logs its changes. Thread-safe.
+class SharedConnection:
+    """Tracks the connection, and logs its changes. Thread-safe.
 
     Args:
-        offline: measures the time without a synchronizer.
         on_change: called with every change of state, outside the lock.
 
     Attributes:
+        state, online, reason, detail: as in `Change`.
+        last_failure: the most recent error with its reason, even after a reconnection.
+        may_train: delays training until it returns True. Only `on_all_fragments_held` calls it, so
+            call that method again when the answer changes.
+        keeps_warnings: leaves the warnings to the ``Leave`` request. A closing report stream could
+            lose them.
         failure: the error that ends this process's training, if any.
         synced: done once the learner holds every fragment, and training may start.
         join_progress: advances while the initial parameters or a peer's state are transferred.
@@ -44,10 +50,12 @@ class SharedConnection(Connection):
         farewell: the leader's response to the leave, if one has arrived.
     """
 
-    def __init__(
-        self, learner_id: str, offline: OfflineTime, on_change: Callable[[Change], None] | None
-    ) -> None:
-        super().__init__()
+    def __init__(self, learner_id: str, on_change: Callable[[Change], None] | None = None) -> None:
+        self.state = State.JOINING
+        self.online = False
+        self.reason = "joining"
+        self.detail = "not connected yet"
+        self.last_failure = ""
         self.failure: DilocoError | None = None
         self.keeps_warnings = False
         self._warnings: deque[tuple[Reason, str]] = deque(maxlen=_MAX_PENDING)
@@ -58,11 +66,12 @@ class SharedConnection(Connection):
         self._data_wait = ""
         self._lock = threading.Lock()
         self._learner_id = learner_id
-        self._offline = offline
+        self._past_outages_s = 0.0
+        self._offline_since: float | None = None
         self._on_change = on_change
         self._start_up = StartUp()
         self._offline_log_level = logging.WARNING
-        self._may_train: Callable[[], bool] = lambda: True
+        self.may_train: Callable[[], bool] = lambda: True
 
     @property
     def is_final(self) -> bool:
@@ -74,21 +83,27 @@ class SharedConnection(Connection):
         """Whether the training waits for a data lease."""
         return bool(self._data_wait)
 
+    @property
+    def offline_s(self) -> float:
+        """Total seconds without a synchronizer since the first connection. It never decreases."""
+        with self._lock:
+            return self._past_outages_s + self._measure_outage()
+
+    def raise_if_failed(self) -> None:
+        """Raises `failure`, if there is one."""
+        if self.failure is not None:
+            raise self.failure
+
     def on_event(self, event: Event, reason: str = "", detail: str = "") -> None:
         """Applies an event to the connection's state."""
-        with self._lock:
-            change = super().on_event(event, reason, detail)
-        self._notify(change)
+        with self._changing():
+            self._apply(event, reason, detail)
 
     def warn(self, reason: Reason, message: str) -> None:
         """Logs a warning, and queues it for the run's status. An empty message withdraws it."""
         if message:
             _LOG.warning("%s: %s: %s", self._learner_id, reason, message)
         self._warnings.append((reason, message[:_MAX_CHARACTERS]))  # An outage keeps the newest.
-
-    def keep_warnings_for_leave(self) -> None:
-        """Leaves the warnings to the ``Leave`` request. A closing report stream could lose them."""
-        self.keeps_warnings = True
 
     def take_warnings(self) -> Iterator[tuple[Reason, str]]:
         """Removes and yields the warnings, oldest first. Only the background thread calls it."""
@@ -97,35 +112,36 @@ class SharedConnection(Connection):
 
     def on_joined(self, *, is_seeding: bool) -> None:
         """Records a successful join. The learner that seeds a new run uploads its weights next."""
-        with self._lock:
-            change = super().on_event(Event.SEED_GRANTED if is_seeding else Event.JOINED)
-            came_online = self.up()
-        self._start_up.end()
-        self._notify(came_online or change)
+        with self._changing():
+            self._apply(Event.SEED_GRANTED if is_seeding else Event.JOINED)
+            self._come_online()
 
     def on_connected(self) -> None:
         """Records that the synchronizer responded on a stream."""
-        if self.online:
-            return
-        with self._lock:
-            change = self.up()
-        self._start_up.end()
-        self._notify(change)
+        if not self.online:
+            with self._changing():
+                self._come_online()
 
     def on_disconnected(self, error: DilocoError) -> None:
-        """Records a lost connection or a transient error."""
-        with self._lock:
-            super().on_event(Event.LOST)
-            change = self.down(error.reason, error.message)
+        """Records a lost connection or a transient error. A repeated reason is no change."""
+        self.record_failure(error)
         # While a fleet starts, a missing synchronizer is expected, and is logged at a low level.
         level = self._start_up.level(error.reason)
-        if change is None and level > self._offline_log_level:
-            _LOG.log(level, "%s: still waiting for a synchronizer: %s", self._learner_id, error)
-        self._offline_log_level = level
-        self._notify(change, level)
-        if change is not None:
+        with self._changing(level):
+            self._apply(Event.LOST)
+            if self.online:
+                self._offline_since = time.monotonic()
+            if is_change := self.online or self.reason != error.reason:
+                self.online = False
+                self.reason, self.detail = str(error.reason), error.message
+        if is_change:
             # The reserve may run out before the learner notices that the leader is gone.
             self._log_data_wait(level)
+        else:
+            self.detail = error.message
+            if level > self._offline_log_level:
+                _LOG.log(level, "%s: still waiting for a synchronizer: %s", self._learner_id, error)
+        self._offline_log_level = level
 
     def record_failure(self, error: DilocoError) -> None:
         """Records the error of a call that will be retried, in case the join times out first."""
@@ -133,48 +149,38 @@ class SharedConnection(Connection):
 
     def record_wait(self, reason: str, detail: str) -> None:
         """Records what the learner is waiting for, and logs it once."""
-        with self._lock:
-            change = self.waits(reason, detail)
-        self._notify(change)
+        with self._changing():
+            self.reason, self.detail = reason, detail
+
+    def on_quarantine(self, reason: str, seconds: float) -> None:
+        """Records a quarantine. An empty ``reason`` ends it, but clears no other wait."""
+        if reason:
+            period = f" for {seconds:.0f} s" if seconds else ""
+            detail = f"excluded{period}, training continues: {reason}"
+            self.record_wait(str(Reason.QUARANTINED), detail)
+        elif self.reason == Reason.QUARANTINED:
+            self.record_wait("", "")
 
     def fail(self, error: DilocoError) -> None:
         """Records a permanent error, which the next step raises."""
         event = Event.FENCE if error.reason is Reason.FENCED else Event.REFUSE
-        with self._lock:
+        with self._changing():
             self.failure = error
-            change = super().on_event(event, str(error.reason), error.message)
-        self._notify(change)
+            self._apply(event, str(error.reason), error.message)
         if not self.synced.done():
             self.synced.set_exception(error)
-
-    def on_left(self, response: LeaveResponse) -> None:
-        """Records the leader's response to the leave."""
-        self.farewell = response
 
     def on_worker_ended(self) -> None:
         """Fails any wait for the initial parameters, because the background work has ended."""
         if not self.synced.done():
-            self.synced.set_exception(
-                DilocoError(
-                    Reason.UNAVAILABLE,
-                    f"the connection ended before the parameters came: {self.detail}",
-                )
-            )
-
-    def hold_training_until(self, may_train: Callable[[], bool]) -> None:
-        """Delays training until ``may_train`` returns True.
-
-        Only `on_all_fragments_held` calls it, so call that method again when the answer changes.
-        """
-        self._may_train = may_train
+            why = f"the connection ended before the parameters came: {self.detail}"
+            self.synced.set_exception(DilocoError(Reason.UNAVAILABLE, why))
 
     def on_all_fragments_held(self) -> None:
         """Lets training start once every fragment is held, unless a recovery is still pending."""
-        if not self._may_train():
+        if not self.may_train():
             return
-        with self._lock:
-            change = super().on_event(Event.SYNCED)
-        self._notify(change)
+        self.on_event(Event.SYNCED)
         if not self.synced.done():
             self.synced.set_result(None)
 
@@ -190,14 +196,30 @@ class SharedConnection(Connection):
         if detail := self._data_wait:
             _LOG.log(level, "%s: training is waiting for data: %s", self._learner_id, detail)
 
-    def _notify(self, change: Change | None, fault_level: int = logging.WARNING) -> None:
-        """Logs a state change, at ``fault_level`` if it is a fault, and calls ``on_change``.
+    def _apply(self, event: Event, reason: str = "", detail: str = "") -> None:
+        if (target := TRANSITIONS.get((self.state, event))) is not None:
+            self.state, self.reason, self.detail = target, reason, detail
 
-        A ``change`` of None means that an event has changed nothing.
-        """
-        if change is None:
+    def _come_online(self) -> None:
+        self._start_up.end()
+        if not self.online:
+            self.online = True
+            self.reason = self.detail = ""
+            self._past_outages_s += self._measure_outage()
+            self._offline_since = None
+
+    def _measure_outage(self) -> float:
+        return 0.0 if self._offline_since is None else time.monotonic() - self._offline_since
+
+    @contextlib.contextmanager
+    def _changing(self, fault_level: int = logging.WARNING) -> Iterator[None]:
+        """Locks the block, then logs its change, at ``fault_level`` if it is a fault."""
+        with self._lock:
+            before = Change(self.state, self.online, self.reason, self.detail)
+            yield
+            change = Change(self.state, self.online, self.reason, self.detail)
+        if change == before:
             return
-        self._offline.update(online=change.online)
         is_cut_off = not change.online and change.state is not State.LEFT
         is_fault = (
             is_cut_off or change.reason == Reason.QUARANTINED or change.state in _FAILED_STATES

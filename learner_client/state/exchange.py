@@ -1,8 +1,8 @@
 """The fragments and reports that the training thread and the background thread share.
 
-`Exchange` changes only through its own methods. One lock guards the fields that must change
-together. The lock is held only for a few assignments, never during a tensor copy, a network call or
-a wait. A training step therefore never blocks on the network.
+One lock guards the fields that must change together, which change only through the methods of
+`Exchange`. It is held only for a few assignments, never during a tensor copy, a network call or a
+wait. A training step therefore never blocks on the network. Single flags and counters need no lock.
 
 A fragment passes through it as follows:
 
@@ -23,6 +23,7 @@ counts a step under the same lock as ``core``. ``connection`` is the learner's s
 import threading
 from collections import Counter
 from collections.abc import Callable, Container, Mapping
+from typing import Any
 
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.layout import Layout
@@ -30,10 +31,9 @@ from decoupled_diloco.layout.in_flight import most_retained
 from decoupled_diloco.values.endings import RunProgress
 from decoupled_diloco.values.versions import Version
 from learner_client.checkpoint.tracing import Tracer
-from learner_client.compat.prefixes import NO_PREFIXES, Prefixes
+from learner_client.compat.prefixes import NO_PREFIXES
 from learner_client.core.connection import Change
 from learner_client.core.learner_core import (
-    AnswerDecline,
     LearnerCore,
     PendingUpdates,
     PullRequest,
@@ -54,7 +54,14 @@ class Exchange:
     Args:
         on_change: called with every change of state, outside the lock.
         is_divided: whether an island's ranks hold the copies, so that no buffer is needed here.
+
+    Attributes:
+        layout, core: exist once ``has_layout`` is True. The core is read-only outside this class.
     """
+
+    layout: Layout
+    core: LearnerCore
+    _captures: CaptureStore
 
     def __init__(
         self,
@@ -63,36 +70,32 @@ class Exchange:
         on_change: Callable[[Change], None] | None = None,
         is_divided: bool = False,
     ) -> None:
+        self.learner_id = learner_id
         self._lock = threading.Lock()
         self._update_offered = threading.Condition(self._lock)
         self._pending: PendingUpdates[Update] = PendingUpdates()
-        self._store: CaptureStore | None = None
         self._bases: dict[int, Published] = {}
         self._newest_versions: dict[int, Version] = {}
-        self._core: LearnerCore | None = None
-        self._final_global_step = 0  # 0 until the leader has announced the run's end.
-        self._run_tokens = 0
-        self._run_samples = (0, 0, 0)
         self.last_grant: Grant | None = None
-        self._layout: Layout | None = None
+        self.has_layout = False
         self.run_progress = RunProgress()
         """The run's progress as of the newest applied update."""
         self.may_wait = False
         """Whether a thread of its own brings the updates, so that training can wait for them."""
         self.is_fine_tuning = False
-        self._has_own_schedule = False
+        """Whether reports state that the weights look trained, or that a branch's data is new."""
         self._scheduled_step = 0
         """The newest schedule's paced step. Like an update, it takes effect at a boundary."""
-        self._paced_step = 0
         self.prefixes = NO_PREFIXES
         """The wrapper's prefixes, such as ``module.``, under which the run knows the tensors."""
         self.counts = Counts()
-        self.connection = SharedConnection(learner_id, self.counts.offline, on_change)
+        self.connection = SharedConnection(learner_id, on_change)
         self.signals = Signals()
         """The last step's observations, such as the learning rate, for the next reports."""
         self.trace = Tracer()
         self.is_divided = is_divided
         self.is_caught_up = False
+        """False while updates may be missed, from the end of a watch until `on_caught_up`."""
         self.pushed_global_step = 0
         """The round of the newest push that has begun."""
         self.non_finite_step = -1
@@ -114,28 +117,6 @@ class Exchange:
         return self.last_grant
 
     @property
-    def has_layout(self) -> bool:
-        """Whether the first join has got as far as `begin`."""
-        return self._layout is not None
-
-    @property
-    def layout(self) -> Layout:
-        """The run's layout, available after the first join."""
-        assert self._layout is not None, "not joined yet"
-        return self._layout
-
-    @property
-    def core(self) -> LearnerCore:
-        """The bookkeeping, available after the first join. Read-only outside this class."""
-        assert self._core is not None, "not joined yet"
-        return self._core
-
-    @property
-    def _captures(self) -> CaptureStore:
-        assert self._store is not None, "not joined yet"
-        return self._store
-
-    @property
     def bases(self) -> dict[int, Published]:
         """The last applied published copy of each fragment."""
         with self._lock:
@@ -148,68 +129,56 @@ class Exchange:
 
     # -- background thread -----------------------------------------------------------------
 
-    def adopt_prefixes(self, prefixes: Prefixes) -> None:
-        """Records the prefixes that precede the model's names in the run."""
-        self.prefixes = prefixes
-
     def begin(self, core: LearnerCore, layout: Layout, bases: Mapping[int, Published]) -> None:
         """Installs the layout and the bookkeeping after the first join."""
         with self._lock:
-            self._core = core
-            self._layout = layout
+            self.core = core
+            self.layout = layout
             self._bases = dict(bases)
             self._newest_versions = core.versions
-            self._store = CaptureStore(core, layout, is_divided=self.is_divided)
+            self._captures = CaptureStore(core, layout, is_divided=self.is_divided)
+            self.has_layout = True
 
     def on_joined(self, grant: Grant) -> None:
         """Records a successful join."""
         with self._lock:
-            # A restored learner may need no update, and then learns the run's tokens only here.
-            if self.last_grant is None:
-                self._run_tokens = grant.num_tokens
-            elif self.last_grant.origin.is_discarded_by(grant.origin):
+            last_grant = self.last_grant
+            if last_grant is not None and last_grant.origin.is_discarded_by(grant.origin):
                 self._distrust_all()
                 self._captures.on_model_overwritten()
             self._drop_lost_pushes(grant.term, grant.global_step - grant.num_rounds_of_term)
-            self._final_global_step = grant.global_step if grant.is_final else 0
             self.last_grant = grant
             self.core.joined(
                 term=grant.term, local_step=grant.local_step, global_step=grant.global_step
             )
             self.trace.joined(self.core.local_step)
-            self._renew_progress()
+            final_step = grant.global_step if grant.is_final else 0
+            self._renew_progress(
+                # With a token budget, this is 0 until the leader ends the run.
+                last_step=grant.settings.total_global_steps or final_step,
+                # A restored learner may need no update, and then learns the run's tokens only here.
+                num_tokens=(grant if last_grant is None else self.run_progress).num_tokens,
+                total_tokens=grant.settings.total_tokens,
+                branch_step=grant.branch_point[0],
+                branch_tokens=grant.branch_point[1],
+            )
         self.connection.on_joined(is_seeding=grant.seed)
 
     def on_last_step(self, global_step: int) -> None:
         """Records that the leader has committed the run's last global step."""
         with self._lock:
-            self._final_global_step = global_step
-            self._renew_progress()
-
-    def allow_waiting(self) -> None:
-        """Sets `may_wait`, before the first join."""
-        self.may_wait = True
-
-    def claim_fine_tuning(self) -> None:
-        """Has the reports state that the weights look trained, or that a branch's data is new."""
-        self.is_fine_tuning = True
+            self._renew_progress(last_step=self.grant.settings.total_global_steps or global_step)
 
     def on_schedule_decided(self, *, is_own: bool) -> None:
         """Records whether the leader takes this branch's data for new."""
-        if is_own != self._has_own_schedule:
+        if is_own != self.run_progress.has_own_schedule:
             with self._lock:
-                self._has_own_schedule = is_own
-                self._renew_progress()
+                self._renew_progress(has_own_schedule=is_own)
 
-    def on_samples_counted(self, num_samples: int, total_samples: int, own: int = 0) -> None:
+    def on_samples_counted(self, num_samples: int, total: int, own: int = 0) -> None:
         """Records the progress of a run whose length is the script's. Either thread may call it."""
         with self._lock:
-            self._run_samples = num_samples, total_samples, own
-            self._renew_progress()
-
-    def on_watch_ended(self) -> None:
-        """Records that updates may be missed from now on, until a new stream has caught up."""
-        self.is_caught_up = False
+            self._renew_progress(num_samples=num_samples, total_samples=total, own_samples=own)
 
     def on_caught_up(self, confirm: Callable[[Mapping[int, Version]], None]) -> None:
         """Records that all updates from before the stream opened have been offered.
@@ -236,7 +205,7 @@ class Exchange:
             self._pending.offer(update.fragment, update)
             self._update_offered.notify_all()
 
-    def answer_pull(self, pull: PullRequest) -> PushWork | AnswerDecline:
+    def answer_pull(self, pull: PullRequest) -> PushWork | Reason:
         """Returns the capture and the base with which to answer a pull, or the reason to decline.
 
         The caller must `release` the capture once it has encoded the push, and call `on_push_ended`
@@ -246,8 +215,8 @@ class Exchange:
             repeated = self._captures.to_repeat(pull)
             stamp = None if repeated is None else repeated.stamp
             answer = self._captures.retained.answer(self.core, pull, self._most_retained(), stamp)
-            if isinstance(answer, AnswerDecline):
-                self.counts.declined[str(answer.reason)] += 1
+            if isinstance(answer, Reason):
+                self.counts.declined[str(answer)] += 1
                 return answer
             capture = self._captures.begin_push(pull, self._most_retained())
             assert capture.stamp is answer.stamp, "the answer describes this copy"
@@ -320,10 +289,6 @@ class Exchange:
 
     # -- training thread, in this order ----------------------------------------------------
 
-    def record_signals(self, signals: Signals) -> None:
-        """Records this step's observations for the next reports."""
-        self.signals = signals
-
     def count_step(self, num_tokens: int) -> list[Update]:
         """Counts a step and takes the pending updates, in order."""
         with self._lock:
@@ -373,12 +338,11 @@ class Exchange:
         self.trace.applied(update.fragment, update.version, pushed_step)
         with self._lock:
             self.counts.num_applied += 1
-            self._run_tokens = update.num_tokens
             self._captures.drop_retained(update.fragment)
             self._captures.retained.on_updated(update.fragment)
             self._bases[update.fragment] = update.vector
             self.core.applied(update.fragment, update.version, since)
-            self._renew_progress()
+            self._renew_progress(num_tokens=update.num_tokens)
 
     def on_model_overwritten(self) -> None:
         """Records that the whole model was reset to the published copy."""
@@ -448,13 +412,13 @@ class Exchange:
         step_s: float,
         overhead_s: float,
         progress: LeaseProgress,
-    ) -> None:
-        """Queues this step's report."""
+    ) -> StepReport:
+        """Queues this step's report, and returns it."""
         with self._lock:
             self.counts.num_tokens += num_tokens
             if loss is not None:
                 self.counts.loss = loss
-            self.core.report(
+            return self.core.report(
                 num_tokens=num_tokens,
                 loss=loss,
                 step_s=step_s,
@@ -467,16 +431,16 @@ class Exchange:
     def on_leases_lost(self) -> None:
         """Voids the unmerged progress, because its samples were reassigned to other learners."""
         with self._lock:
-            if self._core is not None:  # A snapshot's leases may be lost before the first join.
-                self._core.forget_places()  # How far those leases had been read.
+            if self.has_layout:  # A snapshot's leases may be lost before the first join.
+                self.core.forget_places()  # How far those leases had been read.
         self.void_progress()
 
     def void_progress(self) -> None:
         """Stops pushing copies. The next boundary resets the model to the published copy."""
         with self._lock:
             self._is_void = True
-            if self._store is not None:
-                self._store.drop_all()
+            if self.has_layout:
+                self._captures.drop_all()
 
     def is_void(self, progress: LeaseProgress) -> bool:
         """Whether this boundary must discard the progress since the last updates."""
@@ -494,7 +458,7 @@ class Exchange:
 
     @property
     def _keeps_steps(self) -> bool:
-        return self.last_grant is not None and self.last_grant.settings.keeps_delayed_steps
+        return self.grant.settings.keeps_delayed_steps
 
     @property
     def _undecided(self) -> Container[int]:
@@ -514,36 +478,18 @@ class Exchange:
 
     def _most_retained(self) -> int:
         """Returns how many pushed captures may wait for their updates."""
-        if self.last_grant is None or not self._keeps_steps:
+        if not self._keeps_steps:
             return 0
         # It grows with the rounds in flight, and with those that one step of this learner serves.
-        return most_retained(self.last_grant.settings.overlap, self.core.due.span)
+        return most_retained(self.grant.settings.overlap, self.core.due.span)
 
     def _follow_pace(self) -> None:
-        if self._paced_step != self._scheduled_step:
-            self._paced_step = self._scheduled_step
-            self._renew_progress()
+        if self.run_progress.paced_step != self._scheduled_step:
+            self._renew_progress(paced_step=self._scheduled_step)
 
-    def _renew_progress(self) -> None:
-        if self.last_grant is None:
-            return
-        settings = self.last_grant.settings
-        branch_step, branch_tokens = (
-            self.last_grant.branch_point
-        )  # Where it forked from another run.
+    def _renew_progress(self, **changes: Any) -> None:  # noqa: ANN401 - fields of RunProgress
+        paced_step = changes.get("paced_step", self.run_progress.paced_step)
         # Only the last round's update may complete the run.
-        reached = min(self._paced_step, settings.total_global_steps - 1)
-        self.run_progress = RunProgress(
-            global_step=max(self.core.global_step, reached),
-            # With a token budget, this is 0 until the leader ends the run.
-            last_step=settings.total_global_steps or self._final_global_step,
-            num_tokens=self._run_tokens,
-            total_tokens=settings.total_tokens,
-            branch_step=branch_step,
-            branch_tokens=branch_tokens,
-            num_samples=self._run_samples[0],
-            total_samples=self._run_samples[1],
-            own_samples=self._run_samples[2],
-            has_own_schedule=self._has_own_schedule,
-            paced_step=self._paced_step,
-        )
+        reached = min(paced_step, self.grant.settings.total_global_steps - 1)
+        global_step = max(self.core.global_step, reached)
+        self.run_progress = self.run_progress._replace(global_step=global_step, **changes)

@@ -3,7 +3,6 @@
 from dataclasses import dataclass, field
 
 from decoupled_diloco.settings import RunSettings
-from decoupled_diloco.values.data_sources import DataSource
 from decoupled_diloco.values.versions import Incarnation, Version
 from learner_client.core.origin import Origin
 from learner_client.core.reports import LoaderNotes
@@ -39,7 +38,6 @@ class Grant:
         has_meetings: whether this leader lets a learner rest, and holds its last sync.
         seed: True if this incarnation must upload the initial parameters.
         is_new_script: whether only other scripts had trained the run by that step.
-        snapshot: global step of the newest snapshot that began before this join, and omits it.
         shard_addresses: where the initial parameters go, if the synchronizer has shards.
         max_parts: the most parts into which an island may split one range of those parameters.
         origin: the run's identity and history.
@@ -60,11 +58,9 @@ class Grant:
     has_meetings: bool = False
     seed: bool
     is_new_script: bool = False
-    snapshot: int = 0
     shard_addresses: tuple[str, ...] = ()
     max_parts: int = 0
     origin: Origin = field(default_factory=Origin)
     branch_point: tuple[int, int] = (0, 0)
     loaders: LoaderNotes | None = None
     is_branch: bool = False
-    sources: tuple[DataSource, ...] = ()

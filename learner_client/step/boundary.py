@@ -16,21 +16,19 @@ steps, `catch_up` writes updates as they arrive, and counts and copies nothing.
 import logging
 import time
 from collections.abc import Callable
-from typing import Final, Protocol
-
-from torch import Tensor
+from dataclasses import dataclass, field
+from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason
-from decoupled_diloco.layout import Fragment
 from learner_client.checkpoint.saved_state import ResumePoint, SnapshotCut
-from learner_client.checkpoint.snapshots import SnapshotExchange
-from learner_client.checkpoint.training_state import TrainingState
 from learner_client.data.leased_data import LeasedData
 from learner_client.data.leases.values import LeaseProgress
 from learner_client.model.buffer_pool import BufferGuard
-from learner_client.model.handles import Capture, Published
+from learner_client.model.handles import Capture
 from learner_client.state.exchange import Exchange
 from learner_client.state.grants import Update
+from learner_client.sync.carrier import AnyCarrier
+from learner_client.sync.state_manager import StateManager
 
 _POLL_S: Final = 0.02
 """An update ends a wait at once. Other changes of state are noticed at this interval."""
@@ -41,18 +39,17 @@ MAX_RESTORES: Final = 5
 """Restores in a row, without a full sync of accepted pushes in between, before giving up."""
 
 
+@dataclass
 class DivergenceGuard:
     """Asks for a reset to the published copy when a push is refused as ``NON_FINITE``.
 
     The synchronizer checks every push anyway, so healthy steps pay for no check of their own.
     """
 
-    def __init__(self, learner_id: str, exchange: Exchange) -> None:
-        self._learner_id = learner_id
-        self._exchange = exchange
-        self._restored_at_step = -1
-        self._accepted_at_restore = 0
-        self._num_restores = 0
+    _exchange: Exchange
+    _restored_at_step: int = -1
+    _accepted_at_restore: int = 0
+    _num_restores: int = 0
 
     def needs_restore(self) -> bool:
         """Whether to reset the model to the published copy at this step boundary.
@@ -61,6 +58,7 @@ class DivergenceGuard:
             DilocoError: ``NON_FINITE`` if restoring has not helped.
         """
         exchange = self._exchange
+        name = exchange.learner_id
         # Pushes that were copied before the last restore may still be refused after it.
         if exchange.non_finite_step <= self._restored_at_step:
             return False
@@ -70,57 +68,28 @@ class DivergenceGuard:
         if self._num_restores == MAX_RESTORES:
             raise DilocoError(
                 Reason.NON_FINITE,
-                f"the parameters of {self._learner_id} became NaN or infinite again after each of "
+                f"the parameters of {name} became NaN or infinite again after each of "
                 f"{MAX_RESTORES} restores from the published copy; check its data, hardware and "
                 "learning rate, and give the Learner the optimizer so that its state is reset too",
             )
         self._num_restores += 1
         self._restored_at_step = exchange.core.local_step
         self._accepted_at_restore = accepted
-        _LOG.warning(
-            "%s: the parameters are NaN or infinite; restoring the published copy",
-            self._learner_id,
-        )
+        _LOG.warning("%s: the parameters are NaN or infinite; restoring the published copy", name)
         return True
 
 
-class ModelAccess(Protocol):
-    """The methods of a learner's carrier that the training thread calls."""
-
-    def write(self, fragment: Fragment, published: Published, pushed: Capture | None, /) -> None:
-        """Writes a published copy into the model, plus what has changed since ``pushed``."""
-
-    def rebase(self, fragment: Fragment, published: Published, base: Published, /) -> None:
-        """Writes a published copy into the model, plus what has changed since ``base``."""
-
-    def capture(self, fragment: Fragment, capture: Capture, /) -> None:
-        """Copies a fragment out of the model."""
-
-
+@dataclass
 class Boundary:
     """Does the work between two inner steps. ``cross`` never waits for the network or a disk."""
 
-    def __init__(
-        self,
-        model: ModelAccess,
-        exchange: Exchange,
-        *,
-        data: LeasedData,
-        snapshots: SnapshotExchange,
-    ) -> None:
-        self._model = model
-        self._exchange = exchange
-        self._data = data
-        self._snapshots = snapshots
-        self._buffers = BufferGuard()
-        self._cut: SnapshotCut | None = None
+    _carrier: AnyCarrier
+    _exchange: Exchange
+    _data: LeasedData
+    _states: StateManager
+    _buffers: BufferGuard = field(default_factory=BufferGuard)
 
-    def cross(
-        self,
-        num_tokens: int,
-        progress: LeaseProgress,
-        capture: Callable[[], TrainingState] | None,
-    ) -> bool:
+    def cross(self, num_tokens: int, progress: LeaseProgress) -> bool:
         """Counts the step, writes pending updates into the model and copies the fragments due next.
 
         If a snapshot is due, the learner checkpoint is captured after the updates up to its cut and
@@ -130,57 +99,51 @@ class Boundary:
         Args:
             num_tokens: tokens of the step.
             progress: the position in the leased data after the step.
-            capture: copies the training state. Without it, no checkpoint is captured.
 
         Returns:
             Whether a checkpoint was captured and needs writing.
         """
         updates = self._exchange.count_step(num_tokens)
-        is_captured = self._write_around_cut(updates, num_tokens, progress, capture)
-        self.copy_due()
+        is_captured = self._write_around_cut(updates, num_tokens, progress)
+        self._copy(self._exchange.prepare_captures())
         return is_captured
 
-    def cross_at_rest(self, capture: Callable[[], TrainingState] | None) -> bool:
+    def cross_at_rest(self) -> bool:
         """Like `cross`, but without a step. It copies the fragments that are yet to be pushed."""
         updates = self._exchange.take_updates()
-        is_captured = self._write_around_cut(updates, 0, LeaseProgress(), capture)
+        is_captured = self._write_around_cut(updates, 0, LeaseProgress())
         self._copy(self._exchange.prepare_last_captures())
         return is_captured
 
     def _write_around_cut(
-        self,
-        updates: list[Update],
-        num_tokens: int,
-        progress: LeaseProgress,
-        capture: Callable[[], TrainingState] | None,
+        self, updates: list[Update], num_tokens: int, progress: LeaseProgress
     ) -> bool:
+        snapshots = self._states.snapshots
         # Read this after taking the updates: a snapshot is announced before any update beyond it.
-        name = self._snapshots.due
-        if name is None or capture is None:
-            self._write_or_void(updates, progress)
-            return False
-        is_beyond = self._snapshots.is_beyond
-        beyond = [update for update in updates if is_beyond(update.version)]
-        self._write_or_void([u for u in updates if not is_beyond(u.version)], progress)
+        name = snapshots.due
+        beyond = [] if name is None else [x for x in updates if snapshots.is_beyond(x.version)]
+        self.write(
+            [x for x in updates if not snapshots.is_beyond(x.version)] if beyond else updates
+        )
+        if self._exchange.is_void(progress):
+            self._discard_progress()
         is_captured = False
-        if self._snapshots.are_confirmed(self._exchange.core.versions):
-            is_captured = self._record(SnapshotCut(name=name, num_tokens=num_tokens), capture)
-        self.write(beyond)
+        if name is not None and snapshots.are_confirmed(self._exchange.core.versions):
+            is_captured = self._states.capture_at(SnapshotCut(name=name, num_tokens=num_tokens))
+        if beyond:
+            self.write(beyond)
         return is_captured
 
-    def _write_or_void(self, updates: list[Update], progress: LeaseProgress) -> None:
-        """Writes updates, then discards the local progress if it must not be merged."""
-        self.write(updates)
-        if self._exchange.is_void(progress):
-            self.write_published()
-            self._exchange.on_progress_discarded()
+    def _discard_progress(self) -> None:
+        self.write_published()
+        self._exchange.on_progress_discarded()
 
     def write_published(self) -> None:
         """Overwrites the model with the published copy."""
         self._buffers.check()
         self._exchange.on_model_overwritten()
         for fragment, base in self._exchange.bases.items():
-            self._model.write(self._exchange.layout.fragments[fragment], base, None)
+            self._carrier.write(self._exchange.layout.fragments[fragment], base, None)
 
     def write(self, updates: list[Update]) -> None:
         """Writes updates into the model, in order. See `Retention` for the steps that they keep."""
@@ -188,46 +151,15 @@ class Boundary:
         for update in updates:
             fragment = self._exchange.layout.fragments[update.fragment]
             since, reference = self._exchange.begin_update(update) or (None, None)
-            if reference is None or isinstance(reference, Capture):
-                self._model.write(fragment, update.vector, reference)
-            else:
-                self._model.rebase(fragment, update.vector, reference)
-            self._snapshots.applied(update.version)
+            self._carrier.write(fragment, update.vector, reference)
+            self._states.snapshots.applied(update.version)
             self._exchange.on_update_applied(update, since)
-
-    def copy_due(self) -> None:
-        """Copies the fragments that the synchronizer will pull next."""
-        self._copy(self._exchange.prepare_captures())
 
     def _copy(self, captures: list[Capture]) -> None:
         for capture in captures:
-            self._model.capture(self._exchange.layout.fragments[capture.stamp.fragment], capture)
+            self._carrier.capture(self._exchange.layout.fragments[capture.stamp.fragment], capture)
             # This drops the fragment's earlier copy, whose pinned memory the next one reuses.
             self._exchange.offer_copy(capture)
-
-    def saved_state(self) -> ResumePoint:
-        """Returns the learner's own state. During a snapshot, this is its state at the cut.
-
-        A snapshot counts a push as unmerged if it was accepted after its fragment's last applied
-        update. Either that push went to a round after the cut, or the cut has a newer update of the
-        fragment, which resets the counters anyway.
-        """
-        self._buffers.check()
-        core = self._exchange.core
-        grant = self._exchange.grant
-        cut = self._cut
-        here = {p: x for p, x in self._exchange.bases.items() if isinstance(x, Tensor)}
-        has_leases = cut is not None and grant.settings.data_mode == "leases"
-        return ResumePoint(
-            fingerprint=self._exchange.layout.fingerprint,
-            local_step=core.local_step,
-            counters=core.counters if cut is None else core.counters.without_acceptances(),
-            published={p: (version, here.get(p)) for p, version in core.versions.items()},
-            cut=cut,
-            leases=self._data.saved(grant.incarnation) if has_leases else None,
-            trace=self._exchange.trace.saved(),
-            origin=grant.origin,
-        )
 
     def catch_up(self, until: Callable[[bool], bool], timeout_s: float) -> bool:
         """Writes updates as they arrive, and returns whether ``until`` became true in time.
@@ -248,19 +180,15 @@ class Boundary:
         """Writes the published parameters before the first step, and resumes a saved state."""
         self._exchange.trace.begin(None if saved is None else saved.trace)
         self.write(self._exchange.take_updates())
-        if saved is not None:
-            self._resume(saved)
-
-    def _resume(self, saved: ResumePoint) -> None:
-        """Resumes at the boundary at which a state was saved."""
+        if saved is None:
+            return
         is_void = saved.leases is None or self._exchange.is_void(LeaseProgress())
         # With leases, the samples behind the local progress are reassigned to other learners.
         if saved.is_void or (self._data.list_sources() and is_void):
-            self.write_published()
-            self._exchange.on_progress_discarded()
+            self._discard_progress()
         if saved.cut is not None:
             # A snapshot has interrupted this boundary before its copies and its report.
-            self.copy_due()
+            self._copy(self._exchange.prepare_captures())
             self._exchange.report(
                 num_tokens=saved.cut.num_tokens,
                 loss=None,
@@ -268,10 +196,3 @@ class Boundary:
                 overhead_s=0.0,
                 progress=self._data.progress,
             )
-
-    def _record(self, cut: SnapshotCut, capture: Callable[[], TrainingState]) -> bool:
-        self._cut = cut
-        try:
-            return self._snapshots.capture(cut.name, capture)
-        finally:
-            self._cut = None

@@ -64,8 +64,7 @@ def rest(
     has_met = False
     try:
         while not has_met:
-            if exchange.connection.failure is not None:
-                raise exchange.connection.failure
+            exchange.connection.raise_if_failed()
             view = view_of(exchange)
             online_at = time.monotonic() if exchange.connection.online else online_at
             if view.finished or view.draining or time.monotonic() > online_at + patience_s:

@@ -9,14 +9,16 @@ know its incarnation, as after a failover. It then names its last incarnation, i
 data leases, so that it loses no work. If an answer is lost, the repeated request gets the same one.
 """
 
+import os
+import socket
 from dataclasses import replace
-from typing import Any
+from typing import Any, NamedTuple
 
 from decoupled_diloco.compat.wire import with_flags
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Layout
 from decoupled_diloco.protocol import FIRST_WITH_MEETINGS, answered, ours
-from decoupled_diloco.rpc.frozen import frozen_to
+from decoupled_diloco.rpc.frozen import FrozenTensor, frozen_to
 from decoupled_diloco.rpc.settings_proto import settings_from_proto
 from decoupled_diloco.rpc.wire import (
     held_to,
@@ -42,20 +44,31 @@ from learner_client.state.grants import Grant
 from learner_client.sync.lease_messages import add_claims
 from learner_client.sync.link import LearnerLink
 from learner_client.sync.loader_notes import notes_from
-from learner_client.transport.base import Transport
-from learner_client.transport.leaders import LeaderSearch
+from learner_client.transport.grpc import Transport
+
+
+class Identity(NamedTuple):
+    """What a learner says of its script and model when it joins, besides its options.
+
+    Attributes:
+        script: the digest of the user's script.
+        tokens_per_step: what the script has declared, over all ranks; 0 if it has not.
+        frozen: the model's frozen tensors, which the synchronizer compares with the run's.
+        export_names: the model's `ExportNames` as JSON, which a new run stores.
+    """
+
+    script: str
+    tokens_per_step: int
+    frozen: tuple[FrozenTensor, ...]
+    export_names: str
 
 
 class Admission:
-    """Sends joins. All use the same request id, so that one process keeps one incarnation.
+    """Sends joins. All use the same request id, so that one process keeps one incarnation."""
 
-    Args:
-        search: holds the leadership claims seen so far.
-    """
-
-    def __init__(self, link: LearnerLink, search: LeaderSearch, saved: ResumePoint | None) -> None:
+    def __init__(self, link: LearnerLink, identity: Identity, saved: ResumePoint | None) -> None:
         self._link = link
-        self._search = search
+        self._identity = identity
         self._saved = saved
         if saved is not None and saved.leases is not None:
             link.data.restore(saved.leases)
@@ -73,9 +86,9 @@ class Admission:
         except DilocoError as error:
             # Any other refusal is of no concern, because the claim only had to be delivered.
             if error.reason is Reason.BAD_CLAIM:
-                self._search.on_error(error)
+                self._link.search.on_error(error)
         else:
-            self._search.observe(response.claim)
+            self._link.search.observe(response.claim)
 
     async def join(self, held: dict[int, Version]) -> Grant:
         """Joins the run. ``held`` has the versions of the published copies that the learner holds.
@@ -96,12 +109,13 @@ class Admission:
                 raise
             response = await link.transport.join(self._build_request(held))
         grant = _read_grant(response)
-        self._search.joined(response)
+        sources = tuple(map(source_from, response.sources))
+        self._link.search.joined(response)
         if link.exchange.has_layout:
             layout = link.exchange.layout
         else:  # The first join. The run says which frozen tensors it distributes.
             shared_names = set(map(link.exchange.prefixes.removed, response.shared_frozen))
-            shared = [x.spec for x in link.identity.frozen if x.spec and x.name in shared_names]
+            shared = [x.spec for x in self._identity.frozen if x.spec and x.name in shared_names]
             tensors = [*link.carrier.tensors, *shared]
             layout = layout_matching(grant.settings, tensors, response.layout_fingerprint)
         if layout.fingerprint != response.layout_fingerprint:
@@ -114,43 +128,41 @@ class Admission:
         if not link.exchange.has_layout:
             begin_exchange(link.exchange, layout, grant.settings, self._saved)
         link.exchange.trace.is_wanted = response.wants_trace
-        link.snapshots.joined(grant.term, grant.snapshot)
-        link.data.begin(grant.settings, grant.sources)
+        link.snapshots.joined(grant.term, response.clock.snapshot)
+        link.data.begin(grant.settings, sources)
         link.exchange.on_joined(grant)
         return grant
 
     async def _adopt_run_prefixes(self) -> bool:
         """Adopts a wrapper's prefix, such as ``module.``, if the run's tensor names have one.
 
-        Returns whether it adopted any, in which case a join
-        that failed for its layout may now succeed.
+        Returns whether it adopted any, so that a join that failed for its layout may now succeed.
         """
         link = self._link
         if link.exchange.has_layout:
             return False
         run = await _fetch_if_served(link.transport)
         stored = [] if run is None else [spec.name for spec in run.tensors]
-        link.exchange.adopt_prefixes(
-            prefixes_in(stored, {spec.name for spec in link.carrier.tensors})
-        )
+        link.exchange.prefixes = prefixes_in(stored, {spec.name for spec in link.carrier.tensors})
         return link.exchange.prefixes != NO_PREFIXES
 
     def _request_with(self, **fields: Any) -> synchronizer_pb2.JoinRequest:  # noqa: ANN401
         """Addresses a request to the configured or previously joined run, or else to any."""
-        identity = self._link.identity
-        last_grant = self._link.exchange.last_grant
+        link = self._link
+        last_grant = link.exchange.last_grant
         return synchronizer_pb2.JoinRequest(
             protocol_version=ours().oldest,
             newest_protocol_version=ours().newest,
-            run_id=identity.run_id or ("" if last_grant is None else last_grant.settings.run_id),
-            learner_id=identity.learner_id,
+            run_id=link.options.run_id or (last_grant.settings.run_id if last_grant else ""),
+            learner_id=link.name,
             request_id=self._request_id,
-            claim=self._search.claim,
+            claim=self._link.search.claim,
             **fields,
         )
 
     def _build_request(self, held: dict[int, Version]) -> synchronizer_pb2.JoinRequest:
         link = self._link
+        options = link.options
         last_grant = link.exchange.last_grant
         layout = link.exchange.layout if link.exchange.has_layout else None
         # Once the layout is known, the frozen tensors in it count like any other.
@@ -163,29 +175,30 @@ class Admission:
                 name=prefixes.first + tensor.name,
                 spec=tensor.spec and prefixes.spec(tensor.spec),
             )
-            for tensor in link.identity.frozen
+            for tensor in self._identity.frozen
             if tensor.name not in merged_names
         )
         # Only a new run reads the export names, which may take megabytes.
         has_run_advanced = last_grant is not None and any(x.global_step for x in held.values())
         leases = link.data.list_claims()
         previous, snapshot = self._find_predecessor(has_leases=bool(leases))
-        fingerprints = dict(link.identity.fingerprints)
+        labels = {"pid": str(os.getpid()), "host": socket.gethostname(), **(options.labels or {})}
+        fingerprints = dict(options.fingerprints or {})
         # This has its own field, because the leader refuses any difference in fingerprints.
         added_tokens = fingerprints.pop(DETECTED_ADDED_TOKENS, "")
         request = self._request_with(
             layout_fingerprint="" if layout is None else layout.fingerprint,
             tensors=tensors_to([prefixes.spec(spec) for spec in tensors]),
             frozen=frozen_to(frozen),
-            export_names_json="" if has_run_advanced else link.identity.export_names,
+            export_names_json="" if has_run_advanced else self._identity.export_names,
             held=held_to(held),
             clock=link.clock(),
             previous_incarnation=None if previous is None else incarnation_to(previous),
-            site=link.identity.site,
+            site=options.client.site,
             release=version(),
-            labels=link.identity.labels,
-            script=link.identity.script,
-            tokens_per_step=link.identity.tokens_per_step,
+            labels=labels,
+            script=self._identity.script,
+            tokens_per_step=self._identity.tokens_per_step,
             fingerprints=fingerprints,
             added_tokens=added_tokens,
             snapshot=snapshot,
@@ -278,11 +291,8 @@ def _read_grant(response: synchronizer_pb2.JoinResponse) -> Grant:
         raise malformed("the synchronizer granted no incarnation")
     settings = settings_from_proto(response.settings)
     if response.shard >= settings.num_learners and settings.data_mode == "shards":
-        raise DilocoError(
-            Reason.MALFORMED,
-            f"granted data shard {response.shard} of {settings.num_learners}; "
-            "check the synchronizer's version",
-        )
+        granted = f"granted data shard {response.shard} of {settings.num_learners}"
+        raise malformed(granted, "check the synchronizer's version")
     return Grant(
         incarnation=incarnation,
         term=response.claim.term,
@@ -296,10 +306,8 @@ def _read_grant(response: synchronizer_pb2.JoinResponse) -> Grant:
         has_meetings=protocol >= FIRST_WITH_MEETINGS,
         seed=response.seed,
         is_new_script=response.is_new_script,
-        snapshot=response.clock.snapshot,
         shard_addresses=tuple(response.shard_addresses),
         max_parts=response.max_parts,
-        sources=tuple(map(source_from, response.sources)),
         origin=_origin_from(response.origin),
         branch_point=(response.origin.branch_step, response.origin.branch_tokens),
         loaders=notes_from(response.loaders),

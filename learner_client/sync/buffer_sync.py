@@ -76,11 +76,6 @@ class Fetched(NamedTuple):
     export_names: str = ""
 
 
-class _Fetch(NamedTuple):
-    future: Future[Fetched]
-    merge_wait_s: float
-
-
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _Offer:
     """Buffers to upload. An offer without tensors confirms the run's set for this global step."""
@@ -98,8 +93,8 @@ class BufferSync:
         buffers: the model's buffers, or None if there are none to share.
     """
 
-    def __init__(self, learner_id: str, buffers: ModuleBuffers | None, exchange: Exchange) -> None:
-        self._learner_id = learner_id
+    def __init__(self, buffers: ModuleBuffers | None, exchange: Exchange) -> None:
+        self._learner_id = exchange.learner_id
         self._buffers = buffers or None  # A model without any counts as None too.
         self._exchange = exchange
         self._last_sound: Tensors = {}
@@ -117,7 +112,7 @@ class BufferSync:
         self._final_fetch: Future[Fetched] | None = None
         self._warned: set[str] = set()
         self._pending_offer: _Offer | None = None
-        self._fetches: deque[_Fetch] = deque()
+        self._fetches: deque[tuple[Future[Fetched], float]] = deque()  # with ``merge_wait_s``
         self._lock = threading.Lock()
         self._is_closed = False
         self._wake: Callable[[], object] = lambda: None
@@ -150,7 +145,7 @@ class BufferSync:
             if self._buffers is None or self._is_closed:
                 future.set_result(Fetched({}))
             else:
-                self._fetches.append(_Fetch(future, merge_wait_s if self._merged_names else 0.0))
+                self._fetches.append((future, merge_wait_s if self._merged_names else 0.0))
         self._wake_background()
         return future
 
@@ -324,13 +319,7 @@ class BufferSync:
         # writing an average that equals the offer.
         if full_sync >= self._offered_full_sync:
             means = self._select_merged(fetched).items()
-            self._write(
-                {
-                    name: mean
-                    for name, mean in means
-                    if not _are_equal(mean, self._last_sound.get(name))
-                }
-            )
+            self._write({k: x for k, x in means if not _are_equal(x, self._last_sound.get(k))})
         if self._drift is not None and (names := self._drift.compare(full_sync, fetched.tensors)):
             self._drift = None
             patterns = sorted({_pattern_for(name) for name in names})
@@ -419,17 +408,15 @@ class BufferSync:
                     backoff.succeeded()
                     self._attempt_ended.set()
                 else:
-                    await link.runtime.sleep(backoff.failed(link.runtime.rng.random()))
+                    await link.runtime.back_off(backoff)
         except Exception:
             _LOG.exception("%s: buffers are no longer shared", self._learner_id)
         finally:
             with self._lock:
                 self._is_closed = True
-            while self._fetches:
-                stopped = DilocoError(Reason.UNAVAILABLE, "the learner has stopped")
-                self._fetches.popleft().future.set_exception(
-                    self._exchange.connection.failure or stopped
-                )
+            stopped = DilocoError(Reason.UNAVAILABLE, "the learner has stopped")
+            for future, _ in self._fetches:
+                future.set_exception(self._exchange.connection.failure or stopped)
 
     async def flush(self, link: LearnerLink) -> None:
         """Before leaving: waits briefly until a pending offer has been sent."""
@@ -447,15 +434,16 @@ class BufferSync:
             if offer is not None:
                 await self._send(link, offer)
             else:
-                fetched = await self._receive(link, self._fetches[0].merge_wait_s)
-                self._fetches.popleft().future.set_result(fetched)
+                future, merge_wait_s = self._fetches[0]
+                future.set_result(await self._receive(link, merge_wait_s))
+                self._fetches.popleft()
         except DilocoError as error:
             # Joining again cures the errors in REJOIN, but a learner never rejoins a complete run.
             is_over = error.reason in REJOIN and self._exchange.connection.state is State.FINISHED
             if not is_fatal(error) and not is_over:
                 return False
             if offer is None:
-                self._fetches.popleft().future.set_exception(error)
+                self._fetches.popleft()[0].set_exception(error)
             elif error.reason is not Reason.FENCED:  # A replaced learner reports that elsewhere.
                 self._warn_once(error.reason, f"its buffers were refused: {error}")
         return True

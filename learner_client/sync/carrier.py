@@ -24,7 +24,6 @@ from decoupled_diloco import memory
 from decoupled_diloco.codecs import Payload
 from decoupled_diloco.kernels import Floats, Sum, Term
 from decoupled_diloco.layout import Fragment, Piece, TensorSpec
-from decoupled_diloco.rpc.wire import incarnation_to
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
 from decoupled_diloco.values.versions import Version, copy_digest
@@ -39,10 +38,9 @@ from learner_client.model.parameters import (
     write_keeping_steps,
 )
 from learner_client.model.tensors import bytes_of, floats_of
-from learner_client.state.grants import Grant
 from learner_client.sync.push_messages import Body, encode, encode_for, ranges_at
 from learner_client.sync.routes import Routes
-from learner_client.sync.updates import StagedUpdate, apply_ranges, apply_update
+from learner_client.sync.updates import StagedUpdate, apply_update, apply_verified, decode_range
 
 _NUM_COMPARED_FIRST: Final = 64
 """Elements that are compared first. They differ in nearly every piece that is trained."""
@@ -117,14 +115,12 @@ class Carrier[P: Published, C_contra: Capture, R_contra: Residual](Protocol):
     def read(self, fragment: Fragment) -> P:
         """Returns the model's values as a published copy. The model must not be training."""
 
-    def write(self, fragment: Fragment, published: P, pushed: C_contra | None = None) -> None:
+    def write(self, fragment: Fragment, published: P, since: C_contra | P | None = None) -> None:
         """Writes a published copy into the model, between two steps.
 
-        With ``pushed``, the fragment becomes ``(now - pushed) + published``, computed in fp32.
+        With ``since``, a pushed capture or an earlier published copy, the fragment becomes
+        ``(now - since) + published``, computed in fp32.
         """
-
-    def rebase(self, fragment: Fragment, published: P, base: P) -> None:
-        """Like `write`, but keeps all that has changed since the published copy ``base``."""
 
     def stage_pushed(self, fragment: Fragment, published: P, pushed: C_contra) -> None:
         """Prepares ``pushed`` for `write` in the background, for example by pinning its memory.
@@ -207,20 +203,20 @@ class ProcessCarrier(Carrier[torch.Tensor, HostCapture, Floats]):
         return vector
 
     def write(
-        self, fragment: Fragment, published: torch.Tensor, pushed: HostCapture | None = None
+        self,
+        fragment: Fragment,
+        published: torch.Tensor,
+        since: HostCapture | torch.Tensor | None = None,
     ) -> None:
-        """See `Carrier`. ``pushed`` is complete, because its push has waited for the device."""
-        if pushed is None:
-            self._parameters.write_fragment(fragment, published)
-        else:
-            self._keep_steps(fragment, published, pushed.vector)
-
-    def rebase(self, fragment: Fragment, published: torch.Tensor, base: torch.Tensor) -> None:
-        """See `Carrier`. The model's rounding of ``base`` is no work."""
-        self._keep_steps(fragment, published, self._parameters.local_view_of(fragment, base))
-
-    def _keep_steps(self, fragment: Fragment, published: torch.Tensor, since: torch.Tensor) -> None:
+        """See `Carrier`. A capture is complete, because its push has waited for the device."""
         parameters = self._parameters
+        if since is None:
+            parameters.write_fragment(fragment, published)
+            return
+        if isinstance(since, torch.Tensor):  # The model's rounding of a published copy is no work.
+            since = parameters.local_view_of(fragment, since)
+        else:
+            since = since.vector
         if _keeps_steps_in_place(parameters):
             parameters.keep_steps_on_devices(fragment, published, since)
         elif self._keeping is not None:
@@ -286,7 +282,8 @@ class ProcessCarrier(Carrier[torch.Tensor, HostCapture, Floats]):
             return None
 
         def apply(result: Version, held: torch.Tensor | None) -> torch.Tensor:
-            published = apply_ranges(fragment.index, result, ranges, held, is_private=True)
+            changes = [decode_range(x) for x in ranges]
+            published = apply_verified(fragment.index, result, changes, held, is_private=True)
             return self._stage(fragment, published)
 
         return Fetched(sum(x.num_bytes for x in ranges), apply)
@@ -304,6 +301,11 @@ class ProcessCarrier(Carrier[torch.Tensor, HostCapture, Floats]):
         return published
 
 
+def carrier_of(model: Parameters | DividedModel) -> AnyCarrier:
+    """Returns a divided model's own carrier, or else a new `ProcessCarrier`."""
+    return model.carrier if isinstance(model, DividedModel) else ProcessCarrier(model)
+
+
 def _keeps_steps_in_place(parameters: Parameters) -> TypeGuard[ModuleParameters]:
     """Whether `write` may compute ``(now - pushed) + published`` in the model's own tensors.
 
@@ -313,16 +315,6 @@ def _keeps_steps_in_place(parameters: Parameters) -> TypeGuard[ModuleParameters]
         getattr(getattr(parameters, name), "__func__", None) is getattr(ModuleParameters, name)
         for name in ("read_fragment", "write_fragment")
     )
-
-
-def carrier_of(model: Parameters | DividedModel) -> AnyCarrier:
-    """Returns a divided model's own carrier, or else a new `ProcessCarrier`."""
-    return model.carrier if isinstance(model, DividedModel) else ProcessCarrier(model)
-
-
-def caller_of(learner_id: str, grant: Grant) -> pb.WatchRequest:
-    """Returns a request that only names an incarnation of a learner."""
-    return pb.WatchRequest(watcher_id=learner_id, incarnation=incarnation_to(grant.incarnation))
 
 
 def outer_gradient(base: torch.Tensor, local: torch.Tensor, feedback: Term | None = None) -> Sum:

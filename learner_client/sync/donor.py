@@ -17,7 +17,7 @@ from decoupled_diloco.codecs import chunk_message
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, crosses_half, reach
 from decoupled_diloco.rpc.wire import incarnation_to
-from decoupled_diloco.v1 import synchronizer_pb2
+from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from learner_client.checkpoint.registry import Registry
 from learner_client.checkpoint.transfer import OutgoingTensors
 from learner_client.core.learner_core import LearnerCore
@@ -32,16 +32,16 @@ _LOG = logging.getLogger("learner_client")
 
 
 class _CopiedAt(NamedTuple):
-    """When a state was copied.
+    """When a state was copied, as fields of a ``Clock``.
 
     Attributes:
         fresh_at: the global step at which the optimizer that built this state was new.
-        applied: the global step of each fragment's last applied update.
+        known_global_steps: the global step of each fragment's last applied update.
     """
 
-    local_step: int
+    own_step: int
     fresh_at: int
-    applied: tuple[int, ...]
+    known_global_steps: tuple[int, ...]
 
 
 class Donor:
@@ -51,8 +51,7 @@ class Donor:
         registry: has the state. Without it, every request is declined.
     """
 
-    def __init__(self, link: LearnerLink, registry: Registry | None) -> None:
-        self._link = link
+    def __init__(self, registry: Registry | None) -> None:
         self._registry = registry
         self._task: asyncio.Task[None] | None = None
         self._donation: _Donation | None = None
@@ -113,24 +112,24 @@ class Donor:
 
     # -- in the event loop -----------------------------------------------------------------
 
-    def on_donate(self, donate: synchronizer_pb2.Donate, grant: Grant) -> None:
+    def on_donate(self, link: LearnerLink, donate: pb.Donate, grant: Grant) -> None:
         """Starts a donation and cancels any previous one."""
         if self._task is not None:
             self._task.cancel()
-        self._task = asyncio.get_running_loop().create_task(self._donate(donate, grant))
+        self._task = asyncio.create_task(self._donate(link, donate, grant))
 
     async def aclose(self) -> None:
         """Cancels the donation in flight and waits for it to end."""
         if self._task is not None:
             await cancel(self._task)
 
-    async def _donate(self, donate: synchronizer_pb2.Donate, grant: Grant) -> None:
-        learner_id = self._link.identity.learner_id
-        self._donation = donation = _Donation(self._link, donate, grant)
+    async def _donate(self, link: LearnerLink, donate: pb.Donate, grant: Grant) -> None:
+        learner_id = link.name
+        self._donation = donation = _Donation(link, donate, grant)
         if self._registry is None:
             donation.copied.set_result(None)  # Declines the request.
         try:
-            call = striped_recovery.donate(self._link, grant, donation.generate_messages())
+            call = striped_recovery.donate(link, grant, donation.generate_messages())
             async with contextlib.aclosing(call) as responses:
                 # A donor gets no responses, so this only waits for the call to end.
                 async for _ in responses:
@@ -157,7 +156,7 @@ class _Donation:
         num_bytes: bytes of inner state sent so far.
     """
 
-    def __init__(self, link: LearnerLink, donate: synchronizer_pb2.Donate, grant: Grant) -> None:
+    def __init__(self, link: LearnerLink, donate: pb.Donate, grant: Grant) -> None:
         self._link = link
         self.donate = donate
         self._grant = grant
@@ -180,7 +179,7 @@ class _Donation:
         one, because a lane can pass through the site's relay instead of the distant leader.
         """
         link = self._link
-        if state.lanes is None and self.donate.max_lanes and link.identity.site:
+        if state.lanes is None and self.donate.max_lanes and link.options.client.site:
             state = OutgoingInLane(state, link, self._grant, self.donate)
         self.state = state
 
@@ -191,16 +190,16 @@ class _Donation:
         if self.state is not None:
             self.state.discard()
 
-    def _build_hello(self, *, is_pending: bool = False) -> synchronizer_pb2.RecoverHello:
-        return synchronizer_pb2.RecoverHello(
-            learner_id=self._link.identity.learner_id,
+    def _build_hello(self, *, is_pending: bool = False) -> pb.RecoverHello:
+        return pb.RecoverHello(
+            learner_id=self._link.name,
             incarnation=incarnation_to(self._grant.incarnation),
             donor=True,
             recovery_id=self.donate.recovery_id,
             pending=is_pending,
         )
 
-    async def _prepare(self) -> synchronizer_pb2.RecoverHello:
+    async def _prepare(self) -> pb.RecoverHello:
         """Waits for the copy and returns its hello. A hello without an encoding declines."""
         link = self._link
         hello = self._build_hello()
@@ -211,41 +210,35 @@ class _Donation:
             assert state is not None, "copied"
             hello.encoding.CopyFrom(await state.describe(link.runtime, self.meter))
         except Exception:
-            _LOG.exception("%s: the inner state could not be copied", link.identity.learner_id)
+            _LOG.exception("%s: the inner state could not be copied", link.name)
             return hello
         if state.lanes is not None:
             hello.lanes.CopyFrom(state.lanes)
         # Training has gone on, so the clock is set back to the moment of the copy.
-        clock = link.clock()
-        del clock.known_global_steps[:]
-        clock.own_step = copied.local_step
-        clock.fresh_at = copied.fresh_at
-        clock.known_global_steps.extend(copied.applied)
-        clock.process = link.exchange.trace.process
-        hello.clock.CopyFrom(clock)
+        hello.clock.CopyFrom(link.clock(**copied._asdict(), process=link.exchange.trace.process))
         # The trace is this learner's log for a replay. Unlike ``CopyFrom``, this accepts None.
-        hello.MergeFrom(synchronizer_pb2.RecoverHello(trace=link.exchange.trace.to_send()))
+        hello.MergeFrom(pb.RecoverHello(trace=link.exchange.trace.to_send()))
         return hello
 
-    async def generate_messages(self) -> AsyncGenerator[synchronizer_pb2.RecoverRequest]:
+    async def generate_messages(self) -> AsyncGenerator[pb.RecoverRequest]:
         """Yields a pending hello and notices until the copy is made, then its hello and chunks."""
         if not self.copied.done() or self.state is not None:
-            yield synchronizer_pb2.RecoverRequest(hello=self._build_hello(is_pending=True))
+            yield pb.RecoverRequest(hello=self._build_hello(is_pending=True))
             async for notice in self._generate_notices():
                 yield notice
         hello = await self._preparing
-        yield synchronizer_pb2.RecoverRequest(hello=hello)
+        yield pb.RecoverRequest(hello=hello)
         if self.state is None or not hello.HasField("encoding"):
             return
         async for data in self.state.chunks(self._link.runtime):
             if crosses_half(self.num_bytes, len(data), self.state.num_bytes):
                 reach(FaultPoint.MID_RECOVERY)  # Tests may inject a fault here.
-            yield chunk_message(synchronizer_pb2.RecoverRequest, self.num_bytes, data)
+            yield chunk_message(pb.RecoverRequest, self.num_bytes, data)
             self.num_bytes += len(data)
         # The bytes that went through lanes were not among the chunks.
         self.num_bytes += self.state.lanes.data_bytes if self.state.lanes else 0
 
-    async def _generate_notices(self) -> AsyncGenerator[synchronizer_pb2.RecoverRequest]:
+    async def _generate_notices(self) -> AsyncGenerator[pb.RecoverRequest]:
         """Yields notices at intervals while the copy is being made.
 
         The notices stop if the copy stands still for ``push_timeout_s``, so that the leader
@@ -258,7 +251,7 @@ class _Donation:
         watchdog = Watchdog(self.meter, settings.push_timeout_s, runtime.clock)
         while not self._preparing.done():
             if not watchdog.has_expired():
-                yield synchronizer_pb2.RecoverRequest(copying=synchronizer_pb2.Copying())
+                yield pb.RecoverRequest(copying=pb.Copying())
             with contextlib.suppress(TimeoutError):
                 async with runtime.limit(settings.recovery_notice_s):
                     await asyncio.wait([self._preparing])

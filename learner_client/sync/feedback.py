@@ -1,14 +1,6 @@
 """Error feedback for pushes: the codec's error in one push is added to the next."""
 
-from typing import NamedTuple
-
 from learner_client.model.handles import Residual
-
-
-class _Kept[R: Residual](NamedTuple):
-    term: int
-    global_step: int
-    residual: R
 
 
 class Feedback[R: Residual]:
@@ -21,18 +13,19 @@ class Feedback[R: Residual]:
     """
 
     def __init__(self) -> None:
-        self._kept: dict[int, _Kept[R]] = {}
+        self._kept: dict[int, tuple[tuple[int, int], R]] = {}
 
     def keep(self, fragment: int, *, term: int, global_step: int, residual: R) -> None:
         """Keeps the residual of a push that the round of ``global_step`` has accepted."""
-        self._kept[fragment] = _Kept(term, global_step, residual)
+        self._kept[fragment] = (term, global_step), residual
 
     def take(self, fragment: int, *, term: int, base_step: int) -> R | None:
         """Returns the residual to add to an outer gradient against the version of ``base_step``.
 
         It is returned only once, so the caller may overwrite it with the next residual.
         """
-        kept = self._kept.get(fragment)
-        if kept is not None and (kept.term, kept.global_step) == (term, base_step):
-            return self._kept.pop(fragment).residual
-        return None
+        merged_in, residual = self._kept.get(fragment, (None, None))
+        if merged_in != (term, base_step):
+            return None
+        del self._kept[fragment]
+        return residual

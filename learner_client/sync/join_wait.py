@@ -16,7 +16,6 @@ from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from learner_client.core.progress import ProgressMeter, Reminder, Watchdog
 from learner_client.state.errands import Errands
 from learner_client.sync.link import LearnerLink
-from learner_client.transport.leaders import LeaderSearch
 from learner_client.transport.tasks import ends_within
 
 _POLLS_PER_TIMEOUT: Final = 16
@@ -24,14 +23,15 @@ _FOLLOW_S: Final = 2.0
 _LOG = logging.getLogger("learner_client")
 
 
-async def follow(link: LearnerLink, search: LeaderSearch) -> None:
+async def follow(link: LearnerLink) -> None:
     """Counts other processes' work as this join's progress, and logs it, until the join ends.
 
     That work is the first learner's upload of the seed, or the leader's loading of its store. This
     task runs in the background event loop.
     """
     exchange = link.exchange
-    name = link.identity.learner_id
+    name = link.name
+    search = link.search
     reminder = Reminder(link.runtime.clock)
     seed: pb.SeedProgress | None = pb.SeedProgress()  # None once the leader reports no seed.
     search.loads.on_advance = exchange.connection.join_progress.advance
@@ -65,7 +65,7 @@ async def follow(link: LearnerLink, search: LeaderSearch) -> None:
 
 async def _ask_for_seed(link: LearnerLink) -> pb.SeedProgress | None:
     """Returns how far the seed has come; None if it is complete, or the leader does not say."""
-    request = pb.GetSeedProgressRequest(watcher_id=link.identity.learner_id)
+    request = pb.GetSeedProgressRequest(watcher_id=link.name)
     response = await link.transport.get_seed_progress(request)
     return response.seed_progress if response.HasField("seed_progress") else None
 

@@ -247,7 +247,7 @@ class LaneReceiver(ABC):
 
 def _make_lane(link: LearnerLink, grant: Grant, lanes: pb.Lanes, window: range) -> Lane:
     incarnation = incarnation_to(grant.incarnation)
-    return Lane(link.routes, link.identity.learner_id, incarnation, lanes, window.start)
+    return Lane(link.routes, link.name, incarnation, lanes, window.start)
 
 
 class OutgoingInLane(LaneSender):

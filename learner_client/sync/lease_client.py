@@ -14,7 +14,7 @@ from typing import Final
 from decoupled_diloco.compat.wire import with_flags
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.wire import incarnation_to, malformed
-from decoupled_diloco.v1 import synchronizer_pb2
+from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from learner_client.core.retry import Backoff
 from learner_client.state.grants import Grant
 from learner_client.sync.lease_messages import (
@@ -39,7 +39,7 @@ class Leaser:
 
     def __init__(self, link: LearnerLink) -> None:
         self._link = link
-        self._unanswered: synchronizer_pb2.LeaseDataRequest | None = None
+        self._unanswered: pb.LeaseDataRequest | None = None
         self.wanted = asyncio.Event()
 
     async def run(self, grant: Grant) -> None:
@@ -68,7 +68,7 @@ class Leaser:
                     await self._link.runtime.sleep(_REFUSED_PAUSE_S)
             await self.wanted.wait()
 
-    def _make_request(self, grant: Grant) -> synchronizer_pb2.LeaseDataRequest | None:
+    def _make_request(self, grant: Grant) -> pb.LeaseDataRequest | None:
         """Returns a request that gives back unused leases, or else asks for more, or else None."""
         data = self._link.data
         returned = data.drop_idle_reserves()
@@ -76,8 +76,8 @@ class Leaser:
         place = None if returned else data.take_place(has_wishes=bool(wishes))
         if not (returned or wishes or place):
             return None
-        request = synchronizer_pb2.LeaseDataRequest(
-            learner_id=self._link.identity.learner_id,
+        request = pb.LeaseDataRequest(
+            learner_id=self._link.name,
             incarnation=incarnation_to(grant.incarnation),
             request_id=f"{self._link.runtime.rng.getrandbits(128):032x}",
             clock=self._link.clock(),
@@ -88,20 +88,15 @@ class Leaser:
         )
         return with_flags(request)
 
-    def _accept_place(
-        self, sent: synchronizer_pb2.ScriptPlace, response: synchronizer_pb2.LeaseDataResponse
-    ) -> None:
+    def _accept_place(self, sent: pb.ScriptPlace, response: pb.LeaseDataResponse) -> None:
         if sent.goals:
             counts = response.num_samples, response.total_samples, response.own_samples
             self._link.exchange.on_samples_counted(*counts)
         met_at = response.clock.own_step if response.has_met else None
         self._link.data.on_place_answered(place_from(sent), met_at)
 
-    async def _send(
-        self, request: synchronizer_pb2.LeaseDataRequest
-    ) -> synchronizer_pb2.LeaseDataResponse:
+    async def _send(self, request: pb.LeaseDataRequest) -> pb.LeaseDataResponse:
         """Repeats a request until it is answered. ``data.waits`` records the cause of the delay."""
-        runtime = self._link.runtime
         backoff = Backoff(most_s=1.0)
         while True:
             self._link.data.on_requested()
@@ -111,13 +106,9 @@ class Leaser:
                 if error.reason not in _RETRIED:
                     raise
                 self._link.data.waits(f"the synchronizer, {error.reason}: {error.message}")
-                await runtime.sleep(backoff.failed(runtime.rng.random()))
+                await self._link.runtime.back_off(backoff)
 
-    def _accept(
-        self,
-        request: synchronizer_pb2.LeaseDataRequest,
-        response: synchronizer_pb2.LeaseDataResponse,
-    ) -> bool:
+    def _accept(self, request: pb.LeaseDataRequest, response: pb.LeaseDataResponse) -> bool:
         """Passes a response's leases to `LeasedData`. Returns whether it held anything new.
 
         The response also has the run's record of each source. A record that corrects the length or

@@ -1,47 +1,21 @@
-"""A learner's identity and the state that its streams share."""
+"""The state that a learner's streams share."""
 
 from collections.abc import Callable
-from dataclasses import dataclass, field
-from typing import NamedTuple
+from dataclasses import dataclass
+from typing import Any, NamedTuple
 
-from decoupled_diloco.rpc.frozen import FrozenTensor
 from decoupled_diloco.v1 import synchronizer_pb2, types_pb2
 from learner_client.checkpoint.snapshots import SnapshotExchange
 from learner_client.core.reports import Signals, StepReport
 from learner_client.data.leased_data import LeasedData
+from learner_client.options import LearnerOptions
 from learner_client.state.exchange import Exchange
 from learner_client.sync.carrier import AnyCarrier
 from learner_client.sync.lease_messages import add_places
 from learner_client.sync.routes import Routes
-from learner_client.transport.base import Transport
+from learner_client.transport.grpc import Transport
+from learner_client.transport.leaders import LeaderSearch
 from learner_client.transport.runtime import Runtime
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Identity:
-    """The identity that a learner sends when it joins.
-
-    Attributes:
-        learner_id: stable id.
-        run_id: the run to join. Empty accepts any run.
-        site: its datacenter, or empty.
-        labels: key-value metadata for operators.
-        fingerprints: texts by name, which the synchronizer compares with the run's.
-        script: the digest of the user's script.
-        tokens_per_step: what the script has declared, over all ranks; 0 if it has not.
-        frozen: the model's frozen tensors, which the synchronizer compares with the run's.
-        export_names: the model's `ExportNames` as JSON, which a new run stores.
-    """
-
-    learner_id: str
-    run_id: str = ""
-    site: str = ""
-    labels: dict[str, str] = field(default_factory=dict)
-    fingerprints: dict[str, str] = field(default_factory=dict)
-    script: str = ""
-    tokens_per_step: int = 0
-    frozen: tuple[FrozenTensor, ...] = ()
-    export_names: str = ""
 
 
 class ProcessState(NamedTuple):
@@ -62,40 +36,39 @@ class ProcessState(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LearnerLink:
-    """One learner's connection and state, shared by all of its streams."""
+    """One learner's connection and state, shared by all of its streams. ``name`` is its id."""
 
-    identity: Identity
+    name: str
+    options: LearnerOptions
     exchange: Exchange
     data: LeasedData
     snapshots: SnapshotExchange
     carrier: AnyCarrier
+    search: LeaderSearch
     transport: Transport
     routes: Routes
     runtime: Runtime
 
-    def clock(self) -> types_pb2.Clock:
-        """Returns the local step and the fragments' global steps, which most messages carry."""
+    def clock(self, **fields: Any) -> types_pb2.Clock:  # noqa: ANN401 - of the message
+        """Returns the local step and the fragments' global steps, unless ``fields`` has others."""
         if self.exchange.last_grant is None:  # The run has not admitted the learner yet.
-            return types_pb2.Clock(sender=self.identity.learner_id)
+            return types_pb2.Clock(sender=self.name)
         core = self.exchange.core
+        fields.setdefault("own_step", core.local_step)
+        fields.setdefault("known_global_steps", core.known_global_steps)
         return types_pb2.Clock(
-            sender=self.identity.learner_id,
+            sender=self.name,
             term=core.term,
-            own_step=core.local_step,
-            known_global_steps=core.known_global_steps,
             snapshot=self.snapshots.recorded,
             checkpoint_progress=self.snapshots.progress,
+            **fields,
         )
 
     def encode_report(self, report: StepReport) -> synchronizer_pb2.InnerStep:
         """Converts a report to its protobuf message."""
-        # Training may have gone on, so the clock is set back to the reported step.
-        clock = self.clock()
-        clock.own_step = report.local_step
-        del clock.known_global_steps[:]
-        clock.known_global_steps.extend(report.applied)
         step = synchronizer_pb2.InnerStep(
-            clock=clock,
+            # Training may have gone on, so the clock is set back to the reported step.
+            clock=self.clock(own_step=report.local_step, known_global_steps=report.applied),
             num_tokens=report.num_tokens,
             num_steps=report.num_steps,
             loss=report.loss,
@@ -110,15 +83,8 @@ class LearnerLink:
 
 
 def _signals_message(signals: Signals) -> synchronizer_pb2.TrainingSignals:
-    opening, first_opening = (
-        None if batches is None else synchronizer_pb2.BatchOpening(**batches._asdict())
-        for batches in (signals.opening, signals.first_opening)
-    )
-    return synchronizer_pb2.TrainingSignals(
-        learning_rate=signals.learning_rate,
-        opening=opening,
-        first_opening=first_opening,
-        epochs=signals.epochs,
-        steps_left=signals.steps_left,
-        uses_muon=signals.uses_muon,
-    )
+    fields = signals._asdict()
+    del fields["loaders"]  # They travel in a field of their own.
+    for name in ("opening", "first_opening"):
+        fields[name] = fields[name] and fields[name]._asdict()
+    return synchronizer_pb2.TrainingSignals(**fields)

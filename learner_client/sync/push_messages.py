@@ -5,13 +5,12 @@ synchronizer has shards, each shard receives one range of the fragment. In an is
 sends its own part of a range.
 """
 
-from collections.abc import AsyncGenerator, Callable, Coroutine, Sequence
+import copy
+from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final, NamedTuple
 
-from decoupled_diloco.codecs import Payload, get_codec, iter_chunks, payload_digest
-from decoupled_diloco.errors import DilocoError, Reason
-from decoupled_diloco.fault_points import FaultPoint, crosses_half, reach
+from decoupled_diloco.codecs import Payload, get_codec, payload_digest
 from decoupled_diloco.kernels import Floats, Sum, Vector
 from decoupled_diloco.layout import MAX_SHARDS, Fragment, Range
 from decoupled_diloco.layout.ranges import cut_fragment
@@ -19,13 +18,11 @@ from decoupled_diloco.rpc.extra_connections import (
     UNSTRIPED,
     Striping,
 )
-from decoupled_diloco.rpc.raw_chunks import raw_message
-from decoupled_diloco.rpc.wire import incarnation_to, malformed
+from decoupled_diloco.rpc.wire import malformed
 from decoupled_diloco.v1 import synchronizer_pb2, types_pb2
-from decoupled_diloco.values.versions import Incarnation
-from learner_client.sync.striped_push import push_striped
+from learner_client.sync.striped_push import StripedPush
 from learner_client.sync.uplink import Upload
-from learner_client.transport.base import Transport
+from learner_client.transport.grpc import Transport
 
 SMALL_CHUNK_BYTES: Final = 1024
 """Size of a small first chunk, which arrives together with the header on any link.
@@ -65,15 +62,6 @@ class Ranges:
     def __len__(self) -> int:
         return sum(len(x.payload) for x in self.parts)
 
-    def with_addresses(self, addresses: Sequence[str]) -> Ranges:
-        """Returns the same payload for other addresses of the same shards."""
-        return Ranges(tuple(x._replace(address=addresses[x.shard]) for x in self.parts))
-
-    @property
-    def num_shards(self) -> int:
-        """The number of shards that need an address."""
-        return 1 + max(x.shard for x in self.parts)
-
 
 @dataclass(frozen=True, slots=True)
 class Parts:
@@ -94,15 +82,6 @@ class Parts:
     def __len__(self) -> int:
         return self.num_bytes
 
-    def with_addresses(self, addresses: Sequence[str]) -> Parts:
-        """Returns the same payload for other addresses of the same shards."""
-        return replace(self, addresses=tuple(addresses))
-
-    @property
-    def num_shards(self) -> int:
-        """The number of shards that need an address."""
-        return len(self.addresses)
-
 
 Body = Payload | Ranges | Parts
 """What follows the header of a push, or travels beside it."""
@@ -110,9 +89,12 @@ Body = Payload | Ranges | Parts
 
 def redirect(body: Body, addresses: Sequence[str]) -> Ranges | Parts:
     """Readdresses a payload from a site's relay to the shards themselves. Raises MALFORMED."""
-    if not isinstance(body, Ranges | Parts) or count_shards(addresses) < body.num_shards:
-        raise malformed("the leader redirects a push to other shards than it has")
-    return body.with_addresses(addresses)
+    num_shards = count_shards(addresses)
+    if isinstance(body, Parts) and len(body.addresses) <= num_shards:
+        return replace(body, addresses=tuple(addresses))
+    if isinstance(body, Ranges) and all(x.shard < num_shards for x in body.parts):
+        return Ranges(tuple(x._replace(address=addresses[x.shard]) for x in body.parts))
+    raise malformed("the leader redirects a push to other shards than it has")
 
 
 def count_shards(addresses: Sequence[str]) -> int:
@@ -178,27 +160,6 @@ def combine_encodings(
     )
 
 
-def seed_header(
-    fragment: int,
-    *,
-    learner_id: str,
-    incarnation: Incarnation,
-    term: int,
-    encoding: types_pb2.Encoding,
-    clock: types_pb2.Clock,
-) -> synchronizer_pb2.PushHeader:
-    """Returns the header for pushing a fragment's initial parameters."""
-    return synchronizer_pb2.PushHeader(
-        kind=synchronizer_pb2.PUSH_KIND_SEED,
-        learner_id=learner_id,
-        incarnation=incarnation_to(incarnation),
-        term=term,
-        fragment=fragment,
-        encoding=encoding,
-        clock=clock,
-    )
-
-
 async def send(
     transport: Transport,
     header: synchronizer_pb2.PushHeader,
@@ -217,40 +178,16 @@ async def send(
     Raises:
         DilocoError: the call failed, or the response is invalid (``MALFORMED``).
     """
-    header_with_offset = synchronizer_pb2.PushHeader()
-    header_with_offset.CopyFrom(header)
-    header_with_offset.offset_bytes = offset
+    header = copy.deepcopy(header)
+    header.offset_bytes = offset
     first_bytes = SMALL_CHUNK_BYTES if begins_small else 0
     upload = upload or Upload()
-    response = await push_striped(
-        transport, header_with_offset, payload, first_bytes, upload, striping=striping
-    )
-    if response is None:  # It was not striped, so one connection carries it.
-        response = await transport.push(
-            _generate_requests(header_with_offset, payload, first_bytes, upload)
-        )
+    response = await StripedPush(header, payload, first_bytes, upload).run(transport, striping)
     if response.outcome == synchronizer_pb2.PUSH_OUTCOME_UNSPECIFIED:
-        raise DilocoError(Reason.MALFORMED, "a push was answered without an outcome")
+        raise malformed("a push was answered without an outcome")
     must_resume = response.outcome == synchronizer_pb2.PUSH_OUTCOME_RESUME
     if must_resume and not 0 <= response.staged_bytes <= len(payload):
-        raise DilocoError(
-            Reason.MALFORMED,
-            f"asked to resume at byte {response.staged_bytes} of a push of {len(payload)}",
+        raise malformed(
+            f"asked to resume at byte {response.staged_bytes} of a push of {len(payload)}"
         )
     return response
-
-
-async def _generate_requests(
-    header: synchronizer_pb2.PushHeader, payload: Payload, first_bytes: int, upload: Upload
-) -> AsyncGenerator[synchronizer_pb2.PushRequest]:
-    yield synchronizer_pb2.PushRequest(header=header)
-    offset = header.offset_bytes
-    # ``head`` ends with the small first chunk. If ``first_bytes`` is 0, it adds no chunk.
-    head = memoryview(payload)[: offset + first_bytes]
-    for chunk in (*iter_chunks(head, offset), *iter_chunks(payload, len(head), upload.chunk_bytes)):
-        if crosses_half(offset, len(chunk), len(payload)):
-            reach(FaultPoint.MID_PUSH)  # Tests may inject a fault here.
-        yield raw_message(synchronizer_pb2.PushRequest, offset, chunk)
-        offset += len(chunk)
-        upload.record_progress()
-    upload.record_sent()

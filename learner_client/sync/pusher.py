@@ -11,30 +11,27 @@ counted, and training goes on.
 import asyncio
 import contextlib
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Final
+from typing import Any, Final
 
 from decoupled_diloco.codecs import CHUNK_BYTES, agreed_chunk_bytes, codec_in_force
 from decoupled_diloco.errors import HARMFUL, DilocoError, Reason, reason_of
+from decoupled_diloco.layout import Fragment
 from decoupled_diloco.layout.in_flight import most_pushes
 from decoupled_diloco.rpc.wire import incarnation_to, version_to
-from decoupled_diloco.v1 import synchronizer_pb2, types_pb2
-from decoupled_diloco.values.versions import Incarnation
-from learner_client.core.learner_core import AnswerDecline, PullRequest, Stamp
+from decoupled_diloco.v1 import synchronizer_pb2 as pb
+from learner_client.core.learner_core import PullRequest, Stamp
 from learner_client.core.retry import LEAVES, REJOIN, Backoff
 from learner_client.model.handles import Published, PushWork, Residual
 from learner_client.state.grants import Grant
 from learner_client.sync.carrier import Encoded, PushFormat
 from learner_client.sync.feedback import Feedback
 from learner_client.sync.link import LearnerLink
-from learner_client.sync.push_messages import (
-    Body,
-    redirect,
-    seed_header,
-)
+from learner_client.sync.push_messages import Body, redirect
 from learner_client.sync.uplink import Uplink, Upload
 from learner_client.transport.leaders import number_in
+from learner_client.transport.tasks import cancel
 
 _LOG = logging.getLogger("learner_client")
 
@@ -54,9 +51,9 @@ _RETRIED: Final = frozenset(
     }
 )
 _OUTCOME_NAMES: Final = {
-    synchronizer_pb2.PUSH_OUTCOME_ACCEPTED: "accepted",
-    synchronizer_pb2.PUSH_OUTCOME_DROPPED: "dropped",
-    synchronizer_pb2.PUSH_OUTCOME_REFUSED: "refused",
+    pb.PUSH_OUTCOME_ACCEPTED: "accepted",
+    pb.PUSH_OUTCOME_DROPPED: "dropped",
+    pb.PUSH_OUTCOME_REFUSED: "refused",
 }
 
 
@@ -76,7 +73,7 @@ class _Push:
         limit: the timeout of its delivery, while that runs.
     """
 
-    pull: PullRequest
+    pull: pb.Pull
     grant: Grant
     upload: Upload
     next_report: asyncio.TimerHandle | None = None
@@ -104,7 +101,7 @@ class Pusher:
         self,
         link: LearnerLink,
         on_connection_lost: Callable[[DilocoError], None],
-        notify: Callable[[synchronizer_pb2.ReportRequest], None] = lambda _: None,
+        notify: Callable[[pb.ReportRequest], None],
     ) -> None:
         self._notify = notify
         self._link = link
@@ -120,34 +117,29 @@ class Pusher:
         self._undelivered: set[int] = set()
         """Fragments for which a push was abandoned and no later one has been accepted."""
 
-    def on_pull(
-        self,
-        pull: PullRequest,
-        grant: Grant,
-        shards: Sequence[str] = (),
-        report_after_s: float = 0.0,
-        chunk_bytes: int = 0,
-    ) -> Reason | None:
-        """Starts a push, to ``shards`` if there are any, or returns the reason for declining.
+    def on_pull(self, pull: pb.Pull, grant: Grant) -> None:
+        """Starts a push, or notifies the leader of the reason for declining.
 
         The number of pushes in flight is capped, so that a synchronizer cannot make the learner
-        hold unlimited payloads. After a positive ``report_after_s``, the leader gets regular
-        notices that the push is still in progress. ``chunk_bytes`` is the leader's largest chunk.
+        hold unlimited payloads.
         """
         # A round that pulls again no longer waits for its earlier push.
         self._start_timeouts(lambda global_step: global_step == pull.global_step)
-        if len(self._tasks) >= most_pushes(grant.settings.overlap):
-            return Reason.OUT_OF_MEMORY_BUDGET
-        work = self._link.exchange.answer_pull(pull)
-        if isinstance(work, AnswerDecline):
-            return work.reason
-        push = _Push(pull, grant, Upload(agreed_chunk_bytes(chunk_bytes)))
-        task = asyncio.get_running_loop().create_task(self._push(push, work, shards))
+        request = PullRequest(pull.term, pull.group, pull.global_step, pull.fragment)
+        has_room = len(self._tasks) < most_pushes(grant.settings.overlap)
+        work = self._link.exchange.answer_pull(request) if has_room else Reason.OUT_OF_MEMORY_BUDGET
+        if isinstance(work, Reason):
+            declined = pb.PullDeclined(
+                global_step=pull.global_step, fragment=pull.fragment, reason=work
+            )
+            self._notify(pb.ReportRequest(pull_declined=declined))
+            return
+        push = _Push(pull, grant, Upload(agreed_chunk_bytes(pull.chunk_bytes)))
+        task = asyncio.create_task(self._push(push, work))
         self._tasks[task] = push
-        if self._link.runtime.has_time and report_after_s > 0:
-            self._report_after(push, report_after_s)
+        if self._link.runtime.has_time and pull.report_preparing_after_seconds > 0:
+            self._report_after(push, pull.report_preparing_after_seconds)
         task.add_done_callback(self._on_push_done)
-        return None
 
     def on_committed(self, committed: int) -> None:
         """Starts the timeout of the pushes whose rounds, up to this global step, are over."""
@@ -166,12 +158,9 @@ class Pusher:
 
     async def aclose(self) -> None:
         """Cancels all pushes."""
-        tasks = list(self._tasks)
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel(*self._tasks)
 
-    async def seed(self, fragment: int, vector: Published, grant: Grant) -> bool:
+    async def seed(self, fragment: Fragment, vector: Published, grant: Grant) -> bool:
         """Pushes a fragment's initial parameters losslessly.
 
         Returns:
@@ -181,29 +170,34 @@ class Pusher:
             DilocoError: the push was rejected.
         """
         link = self._link
-        layout = self._link.exchange.layout
-        assert layout is not None, "joined"
         wanted = PushFormat(codec="fp32", shards=grant.shard_addresses, max_parts=grant.max_parts)
         encoding, payload, *_ = await link.runtime.offload(
-            lambda: link.carrier.encode_seed(layout.fragments[fragment], vector, wanted)
+            lambda: link.carrier.encode_seed(fragment, vector, wanted)
         )
-        header = seed_header(
-            fragment,
-            learner_id=link.identity.learner_id,
-            incarnation=grant.incarnation,
-            term=grant.term,
-            encoding=encoding,
-            clock=link.clock(),
+        header = self._build_header(
+            pb.PUSH_KIND_SEED, grant, term=grant.term, fragment=fragment.index, encoding=encoding
         )
         response = await self.deliver(header, payload)
-        if response.outcome == synchronizer_pb2.PUSH_OUTCOME_ACCEPTED:
+        if response.outcome == pb.PUSH_OUTCOME_ACCEPTED:
             return True
         reason = reason_of(response.reason)
         if reason is Reason.DUPLICATE:  # An earlier attempt has arrived.
             return True
         if reason in (Reason.NOT_ASKED, Reason.ALREADY_MERGED):
             return False
-        raise DilocoError(reason, response.message, fragment=fragment)
+        raise DilocoError(reason, response.message, fragment=fragment.index)
+
+    def _build_header(
+        self,
+        kind: pb.PushKind.ValueType,
+        grant: Grant,
+        **fields: Any,  # noqa: ANN401 - of the message
+    ) -> pb.PushHeader:
+        link = self._link
+        incarnation = incarnation_to(grant.incarnation)
+        return pb.PushHeader(
+            kind=kind, learner_id=link.name, incarnation=incarnation, clock=link.clock(), **fields
+        )
 
     def _on_push_done(self, task: asyncio.Task[None]) -> None:
         push = self._tasks.pop(task)
@@ -211,7 +205,7 @@ class Pusher:
         if push.next_report is not None:
             push.next_report.cancel()
         if not task.cancelled() and (error := task.exception()) is not None:
-            _LOG.error("%s: a push failed", self._link.identity.learner_id, exc_info=error)
+            _LOG.error("%s: a push failed", self._link.name, exc_info=error)
 
     def _report_after(self, push: _Push, delay_s: float) -> None:
         """Tells the leader at intervals that a push is still in progress, until it ends.
@@ -221,43 +215,52 @@ class Pusher:
         interval_s = push.grant.settings.push_timeout_s / 4
 
         def report() -> None:
-            preparing = synchronizer_pb2.PushPreparing(
+            preparing = pb.PushPreparing(
                 global_step=push.pull.global_step, fragment=push.pull.fragment
             )
-            self._notify(synchronizer_pb2.ReportRequest(push_preparing=preparing))
+            self._notify(pb.ReportRequest(push_preparing=preparing))
             self._report_after(push, interval_s)
 
         push.next_report = asyncio.get_running_loop().call_later(min(delay_s, interval_s), report)
 
-    async def _push(self, push: _Push, work: PushWork, shards: Sequence[str]) -> None:
+    async def _push(self, push: _Push, work: PushWork) -> None:
         """Encodes and delivers one push, and records the outcome."""
         link = self._link
-        grant = push.grant
+        pull = push.pull
         stamp = work.answer.stamp
-        pull = work.answer.pull
         try:
             residual = self._feedback.take(
                 pull.fragment, term=pull.term, base_step=stamp.base.global_step
             )
             encoding, payload, next_residual, frozen = await link.runtime.offload(
-                lambda: self._encode(work, grant, residual, shards)
+                lambda: self._encode(push, work, residual)
             )
         finally:
             link.exchange.release(work.capture)
-        header = _build_header(
-            work,
-            learner_id=link.identity.learner_id,
-            incarnation=grant.incarnation,
+        header = self._build_header(
+            pb.PUSH_KIND_OUTER_GRADIENT,
+            push.grant,
+            term=pull.term,
+            group=pull.group,
+            global_step=pull.global_step,
+            fragment=pull.fragment,
+            base=version_to(stamp.base),
+            local_step=stamp.local_step,
+            num_tokens=work.answer.counters.num_tokens,
+            num_steps=work.answer.counters.num_steps,
+            num_missed=work.answer.num_missed,
             encoding=encoding,
-            clock=link.clock(),
+            is_relayed=pull.is_relayed,
+            has_feedback=residual is not None,
+            frozen_pieces=frozen,
+            trace=link.exchange.trace.to_send(),  # This learner's log for a replay.
         )
-        header.has_feedback = residual is not None
-        header.frozen_pieces.extend(frozen)
-        # The trace is this learner's log for a replay. Unlike ``CopyFrom``, this accepts None.
-        header.MergeFrom(synchronizer_pb2.PushHeader(trace=link.exchange.trace.to_send()))
+        # A push waits behind the earlier ones only if its progress is reported. Otherwise the
+        # leader would think it stalled.
+        turn = self._uplink.turn(push.upload) if push.next_report else contextlib.nullcontext()
         try:
             # There may be no deadline yet. `_Push.start_timeout` sets one through ``push.limit``.
-            async with asyncio.timeout_at(push.expires_at) as push.limit, self._wait_for_turn(push):
+            async with asyncio.timeout_at(push.expires_at) as push.limit, turn:
                 response = await self.deliver(header, payload, push.upload)
         except TimeoutError:
             self._record_result(stamp, accepted=False, outcome=str(Reason.TOO_LATE))
@@ -270,40 +273,26 @@ class Pusher:
             return
         finally:
             push.limit = None
-        self._on_answer(work, header, response, next_residual)
+        self._on_answer(work, response, next_residual)
 
     def _on_answer(
-        self,
-        work: PushWork,
-        header: synchronizer_pb2.PushHeader,
-        response: synchronizer_pb2.PushResponse,
-        next_residual: Residual | None,
+        self, work: PushWork, response: pb.PushResponse, next_residual: Residual | None
     ) -> None:
         """Records the leader's answer. The codec's error is kept only if this push is merged."""
         pull = work.answer.pull
-        accepted = response.outcome == synchronizer_pb2.PUSH_OUTCOME_ACCEPTED
+        accepted = response.outcome == pb.PUSH_OUTCOME_ACCEPTED
         outcome = "ACCEPTED" if accepted else str(reason_of(response.reason))
         self._record_result(work.answer.stamp, accepted=accepted, outcome=outcome)
         if not accepted:
             # The leader or incarnation before may have accepted an attempt whose answer was lost.
             if outcome not in REJOIN and outcome not in LEAVES:
                 self._link.exchange.on_push_rejected(work, is_harmful=outcome in HARMFUL)
-            self._on_rejected(header, response)
-            return
-        if response.reason == Reason.DUPLICATE:
-            return  # The round pulled twice, and may have merged the earlier capture.
-        if next_residual is not None:
+            self._on_rejected(pull, response)
+        # A duplicate's round has pulled twice, and may have merged the earlier capture.
+        elif next_residual is not None and response.reason != Reason.DUPLICATE:
             self._feedback.keep(
                 pull.fragment, term=pull.term, global_step=pull.global_step, residual=next_residual
             )
-
-    def _wait_for_turn(self, push: _Push) -> contextlib.AbstractAsyncContextManager[None]:
-        """Queues a push behind the earlier ones.
-
-        A push waits only if its progress is reported. Otherwise the leader would think it stalled.
-        """
-        may_wait = push.next_report is not None
-        return self._uplink.turn(push.upload) if may_wait else contextlib.nullcontext()
 
     def _record_result(self, stamp: Stamp, *, accepted: bool, outcome: str) -> None:
         self._was_last_accepted = accepted
@@ -312,35 +301,30 @@ class Pusher:
             self._first_norm_rejection.pop(stamp.fragment, None)
         self._link.exchange.on_push_result(stamp, accepted=accepted, outcome=outcome)
 
-    def _encode(
-        self, work: PushWork, grant: Grant, residual: Residual | None, shards: Sequence[str]
-    ) -> Encoded:
-        layout = self._link.exchange.layout
-        pull = work.answer.pull
-        settings = grant.settings
-        assert layout is not None, "joined"
+    def _encode(self, push: _Push, work: PushWork, residual: Residual | None) -> Encoded:
+        pull = push.pull
+        settings = push.grant.settings
         wanted = PushFormat(
             codec=codec_in_force(settings.codec_up, pull.codec),
-            shards=shards,
+            shards=tuple(pull.shard_addresses),
             max_parts=pull.max_parts,
             compress=not pull.skips_zstd,
             feedback_decay=settings.error_feedback_decay if settings.error_feedback else None,
         )
-        fragment = layout.fragments[pull.fragment]
+        fragment = self._link.exchange.layout.fragments[pull.fragment]
         return self._link.carrier.encode_push(fragment, work.base, work.capture, residual, wanted)
 
     async def deliver(
         self,
-        header: synchronizer_pb2.PushHeader,
+        header: pb.PushHeader,
         payload: Body,
         upload: Upload | None = None,
-    ) -> synchronizer_pb2.PushResponse:
+    ) -> pb.PushResponse:
         """Sends a push until it is answered, resuming from the bytes that the synchronizer has.
 
         Raises:
             DilocoError: the error is not retryable, or too many attempts made no progress.
         """
-        runtime = self._link.runtime
         backoff = Backoff(first_s=0.05, most_s=1.0)
         offset = 0
         failure = DilocoError(Reason.NO_PROGRESS, "the push was resumed too many times")
@@ -370,8 +354,8 @@ class Pusher:
             else:
                 self._last_error = ""
                 self._link.snapshots.observe(response.clock)
-                if response.outcome != synchronizer_pb2.PUSH_OUTCOME_RESUME:
-                    self._link.exchange.counts.count_bytes(up=len(payload))
+                if response.outcome != pb.PUSH_OUTCOME_RESUME:
+                    self._link.exchange.counts.bytes_up += len(payload)
                     return response
                 if header.is_relayed and response.shard_addresses:
                     # The site's relay has failed, so the leader wants the push directly.
@@ -385,7 +369,7 @@ class Pusher:
                     offset_at_series_start = offset
                 if offset > sent_before:  # Progress needs no pause.
                     continue
-            await runtime.sleep(backoff.failed(runtime.rng.random()))
+            await self._link.runtime.back_off(backoff)
         raise failure
 
     def _warn_undelivered(self, fragment: int, error: str) -> None:
@@ -398,34 +382,28 @@ class Pusher:
             return
         if not self._undelivered:
             text = "%s: a push could not be delivered, and training continues: %s"
-            _LOG.warning(text, self._link.identity.learner_id, error)
+            _LOG.warning(text, self._link.name, error)
         self._undelivered.add(fragment)
 
-    def _on_rejected(
-        self, header: synchronizer_pb2.PushHeader, response: synchronizer_pb2.PushResponse
-    ) -> None:
+    def _on_rejected(self, pull: PullRequest, response: pb.PushResponse) -> None:
         """Logs a rejection, as a warning if it points to a fault. Some end the connection too."""
         reason = reason_of(response.reason)
-        refused = response.outcome == synchronizer_pb2.PUSH_OUTCOME_REFUSED
+        refused = response.outcome == pb.PUSH_OUTCOME_REFUSED
         if reason is Reason.NORM_BOUND:
             # The leader compares a push's norm with the norms of other pushes. If the whole fleet's
             # norm jumps, a healthy learner may be rejected in two rounds of a fragment, which are
             # ``num_fragments`` global steps apart. Only a longer series is a fault.
-            first_rejected_step = self._first_norm_rejection.setdefault(
-                header.fragment, header.global_step
-            )
-            layout = self._link.exchange.layout
-            assert layout is not None, "joined"
-            is_fault = header.global_step > first_rejected_step + layout.num_fragments
+            first_step = self._first_norm_rejection.setdefault(pull.fragment, pull.global_step)
+            is_fault = pull.global_step > first_step + self._link.exchange.layout.num_fragments
         else:
             # ALREADY_MERGED means the fragment was pulled again before its update was applied.
             is_fault = refused and reason is not Reason.ALREADY_MERGED
         _LOG.log(
             logging.WARNING if is_fault else logging.INFO,
             "%s: push of fragment %d for global step %d was %s, %s: %s",
-            self._link.identity.learner_id,
-            header.fragment,
-            header.global_step,
+            self._link.name,
+            pull.fragment,
+            pull.global_step,
             _OUTCOME_NAMES.get(response.outcome, "left out"),
             reason,
             response.message,
@@ -438,37 +416,6 @@ class Pusher:
         if is_over:
             self._on_connection_lost(error)
         return is_over
-
-
-def _build_header(
-    work: PushWork,
-    *,
-    learner_id: str,
-    incarnation: Incarnation,
-    encoding: types_pb2.Encoding,
-    clock: types_pb2.Clock,
-) -> synchronizer_pb2.PushHeader:
-    """Returns the header for pushing an outer gradient."""
-    pull = work.answer.pull
-    stamp = work.answer.stamp
-    counters = work.answer.counters
-    return synchronizer_pb2.PushHeader(
-        kind=synchronizer_pb2.PUSH_KIND_OUTER_GRADIENT,
-        learner_id=learner_id,
-        incarnation=incarnation_to(incarnation),
-        term=pull.term,
-        group=pull.group,
-        global_step=pull.global_step,
-        fragment=pull.fragment,
-        base=version_to(stamp.base),
-        local_step=stamp.local_step,
-        num_tokens=counters.num_tokens,
-        num_steps=counters.num_steps,
-        num_missed=work.answer.num_missed,
-        encoding=encoding,
-        clock=clock,
-        is_relayed=pull.is_relayed,
-    )
 
 
 def _parse_resume_offset(error: DilocoError, num_bytes: int) -> int:

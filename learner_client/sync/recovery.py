@@ -15,6 +15,7 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import AsyncGenerator, Callable
+from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
@@ -22,7 +23,7 @@ from decoupled_diloco.compat.wire import with_flags
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, crosses_half, reach
 from decoupled_diloco.rpc.wire import incarnation_to, inner_state_limit, malformed
-from decoupled_diloco.v1 import synchronizer_pb2
+from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from learner_client.checkpoint.registry import Registry
 from learner_client.checkpoint.transfer import Incoming
 from learner_client.core.retry import RECOVERY_ATTEMPTS, REJOIN
@@ -46,39 +47,32 @@ _CONNECTION_LOST: Final = frozenset(
 """Errors that end the connection or the incarnation, not just the attempt."""
 
 
+@dataclass(eq=False)
 class Recoverer:
     """Fetches a peer's inner state once, then lets training start.
 
     Attempts are limited in number, and each ends when it stops making progress. If all fail,
     training starts with the checkpoint's state, or else with only the published parameters.
 
-    Args:
-        watcher: holds the published copies.
-        choose_source: returns the better of an offer and the state that the learner has.
-        expected_bytes: the size of the inner state in its checkpoint, or of rank 0's part of it.
-
     Attributes:
+        _watcher: holds the published copies.
+        _choose_source: returns the better of an offer and the state that the learner has.
+        _expected_bytes: the size of the inner state in its checkpoint, or of rank 0's part of it.
         choice: the chosen source; None until then, or if a peer was chosen but sent no state.
         fresh_at: the global step at which the peer's optimizer state was new, or None.
         mismatch: the last error, if a peer's state did not fit.
     """
 
-    def __init__(
-        self,
-        link: LearnerLink,
-        registry: Registry,
-        watcher: Watcher,
-        choose_source: Callable[[Offer], Choice],
-        expected_bytes: int,
-    ) -> None:
-        self.choice: Choice | None = None
-        self.fresh_at: int | None = None
-        self.mismatch: DilocoError | None = None
-        self._link = link
-        self._registry = registry
-        self._choose_source = choose_source
-        self._watcher = watcher
-        self._expected_bytes = expected_bytes
+    _link: LearnerLink
+    _registry: Registry
+    _watcher: Watcher
+    _choose_source: Callable[[Offer], Choice]
+    _expected_bytes: int
+    choice: Choice | None = None
+    fresh_at: int | None = None
+    mismatch: DilocoError | None = None
+
+    def __post_init__(self) -> None:
         self._last_download = Download()
         self._all_fragments_held = asyncio.Event()
         self._is_over = False
@@ -151,7 +145,7 @@ class Recoverer:
 
     def _log_failure(self, failure: DilocoError) -> None:
         """Logs why no state arrived. It warns, unless a checkpoint was loaded or no peer exists."""
-        learner_id = self._link.identity.learner_id
+        learner_id = self._link.name
         if failure.reason is Reason.LAYOUT_MISMATCH:
             self.mismatch = failure
         # Offering only a fresh optimizer reveals which state the learner has without a peer.
@@ -188,7 +182,7 @@ class Recoverer:
             may_be_lanes_fault = self._requested_lanes > 0 and "donor" in failure.details
             if failure.reason is Reason.NO_DONOR and not may_be_lanes_fault:
                 break
-            _LOG.info("%s: recovery failed: %s", self._link.identity.learner_id, failure)
+            _LOG.info("%s: recovery failed: %s", self._link.name, failure)
         return failure
 
     async def _attempt(self, grant: Grant) -> None:
@@ -204,12 +198,8 @@ class Recoverer:
         self.choice = choice
         self.fresh_at = header.clock.fresh_at
         self._link.exchange.trace.recovered(header)
-        _LOG.info(
-            "%s: has the inner state of %s, %d bytes",
-            self._link.identity.learner_id,
-            header.donor_id,
-            num_bytes,
-        )
+        text = "%s: has the inner state of %s, %d bytes"
+        _LOG.info(text, self._link.name, header.donor_id, num_bytes)
 
     async def _write_published(self, earlier_write: asyncio.Future[None] | None) -> None:
         """Writes the published weights into the model, as they are when a donor starts to send.
@@ -221,8 +211,7 @@ class Recoverer:
         if earlier_write is not None:
             await asyncio.gather(earlier_write, return_exceptions=True)
         link = self._link
-        layout = self._link.exchange.layout
-        for fragment in layout.fragments:
+        for fragment in link.exchange.layout.fragments:
             if (vector := self._watcher.vector(fragment.index)) is not None:
                 await self._run_errand(partial(link.carrier.write, fragment, vector))
                 link.exchange.connection.join_progress.advance()
@@ -248,27 +237,28 @@ class Recoverer:
             state.clear()  # Frees the tensors, which the traceback would keep alive.
             if isinstance(error, DilocoError):
                 raise
-            _LOG.exception("%s: inner state not restored", self._link.identity.learner_id)
+            _LOG.exception("%s: inner state not restored", self._link.name)
             raise DilocoError(
                 Reason.INTERNAL, f"{type(error).__name__}: {error}; see the log"
             ) from None
 
-    async def _receive(
-        self, grant: Grant
-    ) -> tuple[synchronizer_pb2.RecoverHeader, NotedTensors, int]:
+    async def _receive(self, grant: Grant) -> tuple[pb.RecoverHeader, NotedTensors, int]:
         """Returns the donor's header, its state, which is verified by digest, and its size.
 
         Raises:
             DilocoError: the transfer failed.
         """
         link = self._link
-        layout = self._link.exchange.layout
-        settings = grant.settings
-        header = synchronizer_pb2.RecoverHeader()
+        header = pb.RecoverHeader()
         incoming: Incoming | None = None
         measure = self._start_stopwatch()
-        limit_s = _PATIENCE * settings.push_timeout_s
-        async with contextlib.aclosing(self._open_stream(grant)) as responses:
+        limit_s = _PATIENCE * grant.settings.push_timeout_s
+        requests = self._generate_requests(grant)
+        if self._num_attempts == 1:
+            call = striped_recovery.receive(link, grant, requests)
+        else:  # A retry uses no extra connections, in case those failed.
+            call = link.transport.recover(requests)
+        async with contextlib.aclosing(call) as responses:
             while True:
                 try:
                     async with link.runtime.limit(limit_s):
@@ -288,7 +278,7 @@ class Recoverer:
                     measure = self._start_stopwatch()
                     total_bytes = header.encoding.payload_bytes + header.lanes.data_bytes
                     self._check_donor(header, total_bytes)
-                    incoming = self._make_receiver(header, grant, inner_state_limit(layout))
+                    incoming = self._make_receiver(header, grant)
                     self._writing_weights = asyncio.ensure_future(
                         self._write_published(self._writing_weights)
                     )
@@ -310,49 +300,33 @@ class Recoverer:
             raise DilocoError(Reason.TRUNCATED, "the recovery ended without a header")
         return header, await link.runtime.offload(incoming.finish), incoming.num_bytes
 
-    def _open_stream(self, grant: Grant) -> striped_recovery.Responses:
-        """Starts the ``Recover`` call. A retry uses no extra connections, in case those failed."""
-        if self._num_attempts == 1:
-            return striped_recovery.receive(self._link, grant, self._generate_requests(grant))
-        return self._link.transport.recover(self._generate_requests(grant))
-
-    def _make_receiver(
-        self, header: synchronizer_pb2.RecoverHeader, grant: Grant, max_bytes: int
-    ) -> Incoming:
+    def _make_receiver(self, header: pb.RecoverHeader, grant: Grant) -> Incoming:
         """Returns the registry's receiver, with an adapter if one process gets a single lane."""
+        max_bytes = inner_state_limit(self._link.exchange.layout)
         errands = self._link.exchange.connection.errands
         if self._requested_lanes > 1 or not header.HasField("lanes"):
             return self._registry.incoming(header, max_bytes, errands.call)
         state = self._registry.incoming(without_lanes(header), max_bytes, errands.call)
         return IncomingInLane(state, self._link, grant, header.lanes)
 
-    def _check_donor(self, header: synchronizer_pb2.RecoverHeader, missing_bytes: int) -> None:
+    def _check_donor(self, header: pb.RecoverHeader, missing_bytes: int) -> None:
         """Raises ``NO_DONOR`` if the checkpoint's state is better than the one on offer."""
-        fresh_at = header.clock.fresh_at
-        donor_global_step = max(header.clock.known_global_steps, default=0)
-        estimated_wait = self._last_download.wait_for(missing_bytes)
-        if not self._prefer_peer(
-            Offer(
-                StateSource.PEER, num_global_steps=donor_global_step - fresh_at, wait=estimated_wait
-            )
-        ):
+        num_steps = max(header.clock.known_global_steps, default=0) - header.clock.fresh_at
+        wait = self._last_download.wait_for(missing_bytes)
+        if not self._prefer_peer(Offer(StateSource.PEER, num_global_steps=num_steps, wait=wait)):
             raise DilocoError(Reason.NO_DONOR, f"{header.donor_id} loses against {self.choice}")
 
-    async def _generate_requests(
-        self, grant: Grant
-    ) -> AsyncGenerator[synchronizer_pb2.RecoverRequest]:
+    async def _generate_requests(self, grant: Grant) -> AsyncGenerator[pb.RecoverRequest]:
         """Yields the only request, which lists the held versions. A retry accepts no lanes."""
-        clock = self._link.clock()
-        versions = self._watcher.versions
-        del clock.known_global_steps[:]
-        clock.known_global_steps.extend(versions[index].global_step for index in sorted(versions))
-        hello = synchronizer_pb2.RecoverHello(
-            learner_id=self._link.identity.learner_id,
+        link = self._link
+        steps = [version.global_step for _, version in sorted(self._watcher.versions.items())]
+        hello = pb.RecoverHello(
+            learner_id=link.name,
             incarnation=incarnation_to(grant.incarnation),
-            clock=clock,
+            clock=link.clock(known_global_steps=steps),
         )
         if self._num_attempts == 1:
             # An island uses a lane per rank. One process needs a lane only for its site's relay.
-            hello.max_lanes = self._registry.max_lanes or (1 if self._link.identity.site else 0)
+            hello.max_lanes = self._registry.max_lanes or (1 if link.options.client.site else 0)
         self._requested_lanes = hello.max_lanes
-        yield synchronizer_pb2.RecoverRequest(hello=with_flags(hello))
+        yield pb.RecoverRequest(hello=with_flags(hello))

@@ -10,6 +10,7 @@ the one range itself.
 """
 
 import asyncio
+import copy
 import logging
 from collections.abc import AsyncGenerator, Callable, Hashable, Sequence
 from contextlib import aclosing, nullcontext
@@ -35,7 +36,7 @@ from learner_client.core.progress import ProgressMeter
 from learner_client.sync import striped_watch
 from learner_client.sync.push_messages import Body, Parts, RangePayload, Ranges, send
 from learner_client.sync.uplink import Upload
-from learner_client.transport.base import Transport
+from learner_client.transport.grpc import Transport
 from learner_client.transport.tasks import cancel
 
 _LOG = logging.getLogger("learner_client")
@@ -146,23 +147,24 @@ class Routes:
             await self._pushing[key].wait()
         self._pushing[key] = asyncio.Event()
         try:
-            if isinstance(payload, Parts):
-                return await self._push_parts(header, payload, upload or Upload())
-            return await self._push_ranges(header, payload, upload or Upload())
+            return await self._push_beside(header, payload, upload or Upload())
         finally:
             self._pushing.pop(key).set()
 
-    async def _push_ranges(
-        self, header: pb.PushHeader, ranges: Ranges, upload: Upload
+    async def _push_beside(
+        self, header: pb.PushHeader, body: Ranges | Parts, upload: Upload
     ) -> pb.PushResponse:
         """Sends each range to its shard, and the header to the leader, until the leader answers."""
-        leader_header = pb.PushHeader(ranges=[x.encoding for x in ranges.parts])
+        if isinstance(body, Parts):  # An island's ranks send them.
+            leader_header = pb.PushHeader(ranges=body.ranges)
+            tasks = {asyncio.create_task(body.upload(body.addresses, self, header, upload)): ""}
+        else:
+            leader_header = pb.PushHeader(ranges=[x.encoding for x in body.parts])
+            tasks = {
+                asyncio.create_task(self.upload(header, part, part_upload)): part.address
+                for part, part_upload in zip(body.parts, upload.split(len(body.parts)), strict=True)
+            }
         leader_header.MergeFrom(header)
-        uploads = zip(ranges.parts, upload.split(len(ranges.parts)), strict=True)
-        tasks = {
-            asyncio.create_task(self.upload(header, part, part_upload)): part.address
-            for part, part_upload in uploads
-        }
         try:
             response = await send(self._leader, leader_header, payload=b"", offset=0)
             # A shard that has held up the push is bypassed until it answers a ping.
@@ -172,18 +174,6 @@ class Routes:
             return response
         finally:
             await cancel(*tasks)
-
-    async def _push_parts(
-        self, header: pb.PushHeader, parts: Parts, upload: Upload
-    ) -> pb.PushResponse:
-        """Has an island's ranks send their parts, while the header goes to the leader."""
-        leader_header = pb.PushHeader(ranges=parts.ranges)
-        leader_header.MergeFrom(header)
-        uploading = asyncio.create_task(parts.upload(parts.addresses, self, header, upload))
-        try:
-            return await send(self._leader, leader_header, payload=b"", offset=0)
-        finally:
-            await cancel(uploading)
 
     async def upload(self, push: pb.PushHeader, part: RangePayload, upload: Upload) -> None:
         """Sends a range or a part until it has arrived. Cancel it once the push is answered."""
@@ -312,26 +302,10 @@ class Routes:
         Raises:
             DilocoError: an error that waiting does not cure.
         """
-        tasks = []
-        for part in parts:
-            part_request = pb.FetchRangeRequest()
-            part_request.CopyFrom(request)
-            part_request.range.shard = part.shard
-            if header.max_parts:
-                part_request.range.start = part.start
-                part_request.range.stop = part.stop
-            address = header.shard_addresses[part.shard] if header.shard_addresses else ""
-            stripings = _Stripings.of(
-                address,
-                len(header.shard_addresses),
-                may_stripe=may_stripe,
-                is_part=header.max_parts > 0,
-            )
-            tasks.append(
-                asyncio.create_task(
-                    self._fetch_with_retries(address, part, part_request, stripings)
-                )
-            )
+        tasks = [
+            asyncio.create_task(self._fetch_with_retries(header, request, x, may_stripe=may_stripe))
+            for x in parts
+        ]
         try:
             return await asyncio.gather(*tasks)
         except DilocoError as error:
@@ -342,19 +316,21 @@ class Routes:
             await cancel(*tasks)
 
     async def _fetch_with_retries(
-        self, address: str, part: Range, request: pb.FetchRangeRequest, stripings: _Stripings
+        self, header: pb.UpdateHeader, whole: pb.FetchRangeRequest, part: Range, *, may_stripe: bool
     ) -> RangeUpdate:
         """Tries the shard, then the leader, and after a pause both again, without a limit."""
-
-        def watch(transport: Transport, striping: Striping) -> AsyncGenerator[pb.WatchResponse]:
-            fp32_bytes = 4 * part.num_elements
-            return striped_watch.watch(transport, request, fp32_bytes, striping)
-
+        request = copy.deepcopy(whole)
+        request.range.shard = part.shard
+        if is_part := header.max_parts > 0:
+            request.range.start = part.start
+            request.range.stop = part.stop
+        shards = header.shard_addresses
+        address = shards[part.shard] if shards else ""
+        stripings = _Stripings.of(address, len(shards), may_stripe=may_stripe, is_part=is_part)
         while True:
             if (direct := await self._reach(address)) is not None:
                 try:
-                    stream = watch(direct, stripings.to_shard)
-                    return await self._receive(stream, part, request, PATIENCE_S)
+                    return await self._receive(direct, stripings.to_shard, part, request)
                 except DilocoError as error:
                     if error.reason is Reason.STALE_BASE:  # The update is outdated.
                         raise
@@ -362,28 +338,23 @@ class Routes:
                         continue  # The shard is fine, and the retry avoids the failed stripe.
                     self._start_probe(address)
             try:
-                stream = watch(self._leader, stripings.to_leader)
-                return await self._receive(stream, part, request, patience_s=None)
+                return await self._receive(self._leader, stripings.to_leader, part, request)
             except DilocoError as error:
                 if error.reason not in _TRANSIENT:
                     raise
             await asyncio.sleep(RETRY_S)
 
     async def _receive(
-        self,
-        stream: AsyncGenerator[pb.WatchResponse],
-        part: Range,
-        request: pb.FetchRangeRequest,
-        patience_s: float | None,
+        self, transport: Transport, striping: Striping, part: Range, request: pb.FetchRangeRequest
     ) -> RangeUpdate:
-        """Collects one range. If ``patience_s`` is None, no timeout applies."""
+        """Collects one range. Only a shard's own transport has a timeout."""
+        patience_s = None if transport is self._leader else PATIENCE_S
+        fp32_bytes = 4 * part.num_elements
+        stream = striped_watch.watch(transport, request, fp32_bytes, striping)
         update = RangeUpdate(part)
         loop = asyncio.get_running_loop()
         try:
-            async with (
-                aclosing(stream) as responses,
-                asyncio.timeout(patience_s) as limit,
-            ):
+            async with aclosing(stream) as responses, asyncio.timeout(patience_s) as limit:
                 async for response in responses:
                     update.take(response)
                     self.record_chunk((request.range.fragment, part.shard), update.num_bytes)

@@ -6,7 +6,7 @@ among the *offers* of files, a peer and the script. The manager decides when eac
 A start:
 
 1. `before_join` notes on the training thread whether the optimizer has state already.
-2. In the background, `restore` finds and reads the best file, and `recover` may then fetch a peer's
+2. In the background, `restore` reads the best file, and a `Recoverer` may then fetch a peer's
    state. Both load it through an errand, which the waiting training thread runs.
 3. `begin` restores the script's other objects, and reports where the state came from.
 
@@ -30,13 +30,14 @@ from dataclasses import replace
 from functools import partial
 from typing import Final
 
+from torch import Tensor
+
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.layout import Fragment
 from decoupled_diloco.storage import objects
 from decoupled_diloco.storage.snapshots import SnapshotName
 from decoupled_diloco.telemetry.journal import Journal
 from decoupled_diloco.threads import thread_pool
-from decoupled_diloco.v1 import synchronizer_pb2
 from decoupled_diloco.values.urls import Url
 from decoupled_diloco.values.versions import Version
 from learner_client.checkpoint.finder import Finder, Found, RunFacts
@@ -45,16 +46,17 @@ from learner_client.checkpoint.memory import memory_shortage
 from learner_client.checkpoint.periodic import PeriodicWriter, ended_before_first
 from learner_client.checkpoint.rank_files import checkpoint_id_of
 from learner_client.checkpoint.registry import Extent, Registry, num_steps_in
-from learner_client.checkpoint.saved_state import ResumePoint
+from learner_client.checkpoint.saved_state import ResumePoint, SnapshotCut
 from learner_client.checkpoint.snapshots import DonatingError, SnapshotDirectory, SnapshotExchange
 from learner_client.checkpoint.training_state import TrainingState
 from learner_client.config.settings import RECOVER_MODES
 from learner_client.core.origin import Origin
 from learner_client.core.sources import EXACT, Choice, Offer, StateSource, best_source
+from learner_client.data.leased_data import LeasedData
+from learner_client.model.buffer_pool import BufferGuard
 from learner_client.model.handles import Published
 from learner_client.options import LearnerOptions
 from learner_client.state.exchange import Exchange
-from learner_client.state.grants import Grant
 from learner_client.sync.donor import Donor
 from learner_client.sync.link import LearnerLink
 from learner_client.sync.recovery import Recoverer
@@ -71,13 +73,14 @@ class StateManager:
 
     Args:
         registry: the live state, of all ranks in an island. None if the optimizer is unknown.
-        resume_point: returns the learner's counters and versions.
         training_state: replaces the state that goes into snapshots.
 
     Attributes:
         saved: the point to resume from, loaded by the script or from a checkpoint.
         source: where the inner state came from, and why; None until the learner has joined.
-        has_trainer: whether `declare_trainer` was called.
+        has_trainer: whether any state in the optimizer was loaded by a trainer, such as Lightning.
+            That resumes from its newest checkpoint, even if the run has gone back to a snapshot.
+        donor: sends the state to peers.
 
     Raises:
         UsageError: an option is invalid, or needs a state that the learner lacks.
@@ -85,13 +88,10 @@ class StateManager:
 
     def __init__(
         self,
-        learner_id: str,
         exchange: Exchange,
         registry: Registry | None,
         options: LearnerOptions,
-        *,
-        snapshots: SnapshotExchange,
-        resume_point: Callable[[], ResumePoint],
+        data: LeasedData,
         training_state: Callable[[], TrainingState] | None,
     ) -> None:
         client = options.client
@@ -107,16 +107,18 @@ class StateManager:
                 Reason.CONFIG_CONFLICT,
                 "give snapshots together with the optimizer, inner_state or training_state",
             )
-        self._learner_id = learner_id
+        self._learner_id = learner_id = exchange.learner_id
         self._exchange = exchange
         self._options = options
         self._registry = registry
-        self._resume_point = resume_point
+        self._data = data
+        self._buffers = BufferGuard()
+        self._cut: SnapshotCut | None = None
         self._training_state = training_state
         if not isinstance(directory, SnapshotDirectory):
             directory = SnapshotDirectory(directory) if directory else None
-        self.snapshots = snapshots
-        snapshots.directory = directory
+        self.snapshots = SnapshotExchange(learner_id)
+        self.snapshots.directory = directory
         folder = None if self._recover == "params" else client.checkpoints
         self._finder: Finder | None = None
         if can_save and (folder or client.resume_from or (directory and not training_state)):
@@ -132,19 +134,17 @@ class StateManager:
         self._num_inner_bytes = 0
         self._checkpoint_id = ""
         self._origin_of_state = Origin()
-        self._snapshot_read: Future[Found | None] | None = None
-        self._snapshot_read_for = Origin()
+        self._snapshot_read: tuple[Origin, Future[Found | None]] | None = None
         self._writer: PeriodicWriter | None = None
-        self._donor: Donor | None = None
+        self.donor = Donor(registry)
         self._recoverer: Recoverer | None = None
         self._reported_problems: set[str] = set()
         # None while no last checkpoint may be written: before the first step, or after an error.
         self._last_complete_step: int | None = None
         self._is_progress_void = False
         self.has_trainer = False
-        self._trainer_offer: Offer | None = None
+        self._script_offer: Offer | None = None  # The state that the optimizer had before the join.
         self._is_memory_checked = False
-        self._num_script_steps: float | None = None
 
     @property
     def has_files(self) -> bool:
@@ -152,8 +152,29 @@ class StateManager:
         return self._finder is not None
 
     def resume_point(self) -> ResumePoint:
-        """Returns the learner's counters and versions, as a checkpoint stores them."""
-        return replace(self._resume_point(), fresh_at=self._fresh_at)
+        """Returns the learner's own state. During a snapshot, this is its state at the cut.
+
+        A snapshot counts a push as unmerged if it was accepted after its fragment's last applied
+        update. Either that push went to a round after the cut, or the cut has a newer update of the
+        fragment, which resets the counters anyway.
+        """
+        self._buffers.check()
+        core = self._exchange.core
+        grant = self._exchange.grant
+        cut = self._cut
+        here = {p: x for p, x in self._exchange.bases.items() if isinstance(x, Tensor)}
+        has_leases = cut is not None and grant.settings.data_mode == "leases"
+        return ResumePoint(
+            fingerprint=self._exchange.layout.fingerprint,
+            local_step=core.local_step,
+            counters=core.counters if cut is None else core.counters.without_acceptances(),
+            published={p: (version, here.get(p)) for p, version in core.versions.items()},
+            cut=cut,
+            leases=self._data.saved(grant.incarnation) if has_leases else None,
+            trace=self._exchange.trace.saved(),
+            origin=grant.origin,
+            fresh_at=self._fresh_at,
+        )
 
     # -- before the join -------------------------------------------------------------------
 
@@ -163,18 +184,10 @@ class StateManager:
         if saved is not None:
             self._resume(saved)
 
-    def declare_trainer(self) -> None:
-        """Records that any state in the optimizer was loaded by a trainer, such as Lightning.
-
-        A trainer resumes from its newest checkpoint, even if the run has since gone back to a
-        snapshot.
-        """
-        self.has_trainer = True
-
     def before_join(self) -> None:
         """Notes whether the optimizer has state, for the background thread's choice of a source."""
-        if self._registry is not None:
-            self._num_script_steps = self._registry.num_steps
+        if self._registry is not None and (num_steps := self._registry.num_steps) is not None:
+            self._script_offer = Offer(StateSource.SCRIPT, num_steps)
 
     def restore(self, run: RunFacts, *, waited_s: float = math.inf) -> None:
         """Loads the best checkpoint file that belongs to this run, if there is one. It blocks.
@@ -194,7 +207,7 @@ class StateManager:
             try:
                 snapshots.directory = SnapshotDirectory(Url(run.snapshots_url))
             except UsageError as error:
-                self._exchange.connection.warn(Reason.SNAPSHOT_FAILED, error.message)
+                self._warn(Reason.SNAPSHOT_FAILED, error.message)
         patience_s = min(_OUTAGE_S, (self._options.join_timeout_s or math.inf) / 2)
         finder.locate(run, may_retry=waited_s < patience_s)
         paths = finder.candidates(snapshots.directory) if self._loaded_offer is None else {}
@@ -218,10 +231,9 @@ class StateManager:
         if self._registry is None or self._loaded_offer not in (None, Offer(StateSource.DECLARED)):
             return
         # Lightning loads a declared state only after the join, so its steps cannot be counted yet,
-        # and count as infinite. None means that the optimizer has no state.
-        num_steps = math.inf if self._loaded_offer else self._num_script_steps
-        if num_steps is not None:
-            self._trainer_offer = Offer(StateSource.SCRIPT, num_steps, may_be_discarded=True)
+        # and count as infinite.
+        if offer := Offer(StateSource.SCRIPT) if self._loaded_offer else self._script_offer:
+            self._script_offer = replace(offer, may_be_discarded=True)
             self._loaded_offer = None
 
     def saved_copy(self, fragment: Fragment) -> Published | None:
@@ -297,17 +309,14 @@ class StateManager:
                 age_rounds = _newest_step(published) - _newest_step(self._loaded_versions)
                 age_syncs = max(age_rounds, 0) / len(published)
             offers += (replace(self._loaded_offer, age_syncs=age_syncs),)
-        elif self._trainer_offer is not None:
-            offers += (self._trainer_offer,)
-        elif self._num_script_steps is not None:
-            offers += (Offer(StateSource.SCRIPT, self._num_script_steps),)
+        elif self._script_offer is not None:
+            offers += (self._script_offer,)
         return best_source(offers, self._recover)
 
     # -- in the event loop -----------------------------------------------------------------
 
-    def connect(self, link: LearnerLink, watcher: Watcher) -> None:
-        """Sets up donation and recovery. ``watcher`` holds the published copies."""
-        self._donor = Donor(link, self._registry)
+    def create_recoverer(self, link: LearnerLink, watcher: Watcher) -> Recoverer | None:
+        """Holds back training for a recovery, if a peer's state may be the best."""
         # An offer without details is ideal. If even that loses, no peer is asked.
         if self._choose_source(Offer(StateSource.PEER)).source is StateSource.PEER:
             self._recoverer = Recoverer(
@@ -317,22 +326,8 @@ class StateManager:
                 lambda offer: self._choose_source(offer, published=watcher.versions),
                 self._num_inner_bytes,
             )
-            link.exchange.connection.hold_training_until(self._recoverer.may_train)
-
-    async def recover(self, grant: Grant) -> None:
-        """Asks a peer for its state, if that is still needed. Raises as `Recoverer.run`."""
-        if self._recoverer is not None:
-            await self._recoverer.run(grant)
-
-    def on_donate(self, donate: synchronizer_pb2.Donate, grant: Grant) -> None:
-        """Handles a request to donate to a recovering peer."""
-        assert self._donor is not None, "connected"
-        self._donor.on_donate(donate, grant)
-
-    async def disconnect(self) -> None:
-        """Cancels the donation in flight."""
-        if self._donor is not None:
-            await self._donor.aclose()
+            link.exchange.connection.may_train = self._recoverer.may_train
+        return self._recoverer
 
     # -- on the training thread ------------------------------------------------------------
 
@@ -352,7 +347,7 @@ class StateManager:
             if not is_finished:
                 self._warn_if_state_is_lost()
         if saved is not None and origin.run_uid and saved.origin.is_foreign_to(origin):
-            exchange.connection.warn(
+            self._warn(
                 Reason.RUN_MISMATCH,
                 "the state that the script loaded was saved in another run; unless that is "
                 "intended, give each run its own checkpoint folder",
@@ -368,7 +363,7 @@ class StateManager:
                 path,
                 self._capture,
                 every_s=self._options.client.checkpoint_every_s,
-                warn=lambda cause: exchange.connection.warn(Reason.CHECKPOINT_FAILED, cause),
+                warn=partial(self._warn, Reason.CHECKPOINT_FAILED),
                 stop_timeout_s=stop_timeout_s or math.inf,
             )
             self._writer.checkpoint_id = self._checkpoint_id
@@ -391,15 +386,15 @@ class StateManager:
         if finder is not None and not is_left_to_script:
             if self._snapshot_read is None:
                 pool = thread_pool(1, "checkpoint")
-                directory = self.snapshots.directory
-                self._snapshot_read = pool.submit(finder.read_restored, origin, directory)
-                self._snapshot_read_for = origin
+                reading = pool.submit(finder.read_restored, origin, self.snapshots.directory)
+                self._snapshot_read = origin, reading
                 pool.shutdown(wait=False)
-            if not self._snapshot_read.done():
+            read_for, reading = self._snapshot_read
+            if not reading.done():
                 return
-            found = self._snapshot_read.result()
+            found = reading.result()
             self._snapshot_read = None
-            if self._snapshot_read_for != origin:
+            if read_for != origin:
                 return  # The run was restored again meanwhile. The next step reads that snapshot.
             with finder.noting_failure():
                 self._load_from_snapshot(found, origin.restored_snapshot)
@@ -408,18 +403,23 @@ class StateManager:
         if self._writer is not None:
             self._writer.make_due()  # The checkpoint on disk is from discarded rounds too.
 
-    def capture_for_snapshot(self) -> TrainingState:
-        """Copies the state for the snapshot whose cut the step boundary has reached."""
+    def capture_at(self, cut: SnapshotCut) -> bool:
+        """Copies the state at a snapshot's cut. Returns whether there is a checkpoint to write."""
+        self._cut = cut
+        try:
+            return self.snapshots.capture(cut.name, partial(self._capture_for_snapshot, cut.name))
+        finally:
+            self._cut = None
+
+    def _capture_for_snapshot(self, name: SnapshotName) -> TrainingState:
         directory = self.snapshots.directory
-        cut = self._resume_point().cut
         assert directory is not None, "the learner takes part in snapshots"
-        assert cut is not None, "called by the boundary"
-        if self._donor is not None and self._donor.holds_copy:
+        if self.donor.holds_copy:
             raise DonatingError
         self._free_checkpoint_copy()
         if self._training_state is not None:
             return self._training_state()
-        return self._capture(directory.part(cut.name, self._learner_id), keep="")
+        return self._capture(directory.part(name, self._learner_id), keep="")
 
     def repair(self) -> None:
         """Resets the parts of the optimizer's state that are not finite."""
@@ -429,26 +429,22 @@ class StateManager:
     def after_step(self) -> None:
         """Copies the state if a peer waits for it or a checkpoint is due. It never waits."""
         exchange = self._exchange
-        donor = self._donor
         self._last_complete_step = exchange.core.counters.totals.num_steps
         if self._registry is not None and (warning := self._registry.check_step()):
-            exchange.connection.warn(Reason.FRESH_STATE, warning)
+            self._warn(Reason.FRESH_STATE, warning)
         if self.snapshots.holds_copy or self._is_state_discarded:
-            if donor is not None:
-                donor.postpone(self.snapshots.progress)
+            self.donor.postpone(self.snapshots.progress)
             return
         if self._writer is not None and not self._is_memory_checked:
             self._check_memory()
-        if donor is not None:
-            donor.serve(exchange.core, self._fresh_at, self._free_checkpoint_copy)
-        is_donating = donor is not None and donor.holds_copy
-        if self._writer is not None and not is_donating:
+        self.donor.serve(exchange.core, self._fresh_at, self._free_checkpoint_copy)
+        if self._writer is not None and not self.donor.holds_copy:
             self._writer.save_if_due()
 
     def serve_peer(self) -> None:
         """Copies the state if a peer waits for it, while the learner rests."""
-        if self._donor is not None and not (self.snapshots.holds_copy or self._is_state_discarded):
-            self._donor.serve(self._exchange.core, self._fresh_at, self._free_checkpoint_copy)
+        if not (self.snapshots.holds_copy or self._is_state_discarded):
+            self.donor.serve(self._exchange.core, self._fresh_at, self._free_checkpoint_copy)
 
     def skip_last_checkpoint(self) -> None:
         """Makes `save_at_stop` do nothing, because an error may have damaged the state."""
@@ -475,8 +471,7 @@ class StateManager:
         if self._required_registry.can_capture:  # An island's other ranks may be gone.
             # Host memory holds one copy, so first write a snapshot's copy and drop a donation's.
             self.snapshots.write()
-            if self._donor is not None:
-                self._donor.drop_copy()
+            self.donor.drop_copy()
             # Ctrl-C may have interrupted a step boundary, and left a fragment half written.
             is_interrupted = last_step != exchange.core.counters.totals.num_steps
             self._is_progress_void = is_interrupted or have_weights_changed()
@@ -553,7 +548,7 @@ class StateManager:
         """
         self._is_memory_checked = True
         if shortage := memory_shortage(self._required_registry.copy_needs(self._merged_names)):
-            self._exchange.connection.warn(Reason.MEMORY_TOO_SMALL, shortage)
+            self._warn(Reason.MEMORY_TOO_SMALL, shortage)
 
     def _capture(self, target: Location, keep: str) -> TrainingState:
         """Copies the state and the resume point to the host, for the file ``target``.
@@ -585,7 +580,7 @@ class StateManager:
         """Warns of unreadable checkpoints even if another source was used: the fault may recur."""
         for failure in finder.failures:
             if failure.reason in (Reason.CORRUPT, Reason.STORAGE_FAILED):
-                self._exchange.connection.warn(
+                self._warn(
                     Reason.CHECKPOINT_FAILED, f"a checkpoint could not be used: {failure.message}"
                 )
 
@@ -616,14 +611,13 @@ class StateManager:
             why = "the branch's snapshot has no checkpoint, so objects in stateful start anew too"
         else:
             why = f"no peer gave its state{self._explain_missing_checkpoint()}"
-        self._exchange.connection.warn(
+        self._warn(
             Reason.FRESH_STATE,
             f"starting at global step {core.global_step} with fresh optimizer state; {why}",
         )
 
     def _explain_missing_checkpoint(self) -> str:
         """Returns the rest of a sentence, with the remedy if there is one."""
-        assert self._exchange.grant is not None, "joined"
         path = self._finder.own_path(self._exchange.grant.origin.run_uid) if self._finder else None
         if path is None:
             return "; set DILOCO_CHECKPOINTS to a folder that outlives restarts"
@@ -638,11 +632,14 @@ class StateManager:
         folder = self._options.client.checkpoints
         return f", and {folder} has no checkpoint of this learner; check that it outlives restarts"
 
+    def _warn(self, reason: Reason, message: str) -> None:
+        self._exchange.connection.warn(reason, message)
+
     def _report_problems(self, reason: Reason) -> None:
         """Warns once of each problem in saving or restoring the script's further objects."""
         for problem in sorted(self._required_registry.objects.problems - self._reported_problems):
             self._reported_problems.add(problem)
-            self._exchange.connection.warn(reason, problem)
+            self._warn(reason, problem)
 
 
 def _check_options(options: LearnerOptions, recover: str, registry: Registry | None) -> None:

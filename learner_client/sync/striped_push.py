@@ -1,4 +1,4 @@
-"""Sends one push over several connections, because one alone may not fill a long link.
+"""Sends one push, over several connections if one alone may not fill a long link.
 
 The push's *main stream* carries the header and receives the answer. Each extra connection carries a
 stripe. Every stream sends the next chunk when it is ready for one, so a faster connection carries
@@ -26,7 +26,7 @@ from decoupled_diloco.rpc.stripes import (
 )
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from learner_client.sync.uplink import Upload
-from learner_client.transport.base import Transport
+from learner_client.transport.grpc import Transport
 from learner_client.transport.tasks import cancel
 
 PATIENCE_S: Final = 0.5
@@ -37,40 +37,6 @@ _MAX_PUSHES: Final = 3
 """Pushes that are striped at once. Their streams fit the lowest ``max_peer_streams``."""
 
 
-async def push_striped(
-    transport: Transport,
-    header: pb.PushHeader,
-    payload: Payload,
-    first_bytes: int,
-    upload: Upload,
-    *,
-    striping: Striping,
-) -> pb.PushResponse | None:
-    """Sends a push from its header's offset on, or returns None if one connection is to carry it.
-
-    Args:
-        transport: carries the main stream.
-        header: the push's header.
-        payload: the whole payload.
-        first_bytes: size of a small first chunk; 0 for none.
-        upload: receives the progress.
-        striping: the stripes that it may have.
-
-    Raises:
-        DilocoError: the main stream failed.
-    """
-    if (pool := extra_connections(transport)) is None:
-        return None
-    extras = await pool.choose(len(payload) - header.offset_bytes, striping)
-    # A connection rests for a while after a failure.
-    usable = [x for x in extras if not x.rest_left_s and x.num_pushes < _MAX_PUSHES]
-    if not usable:
-        return None
-    patience_s = PATIENCE_S + _ROUND_TRIPS * pool.round_trip_s
-    push = _StripedPush(header, payload, first_bytes, patience_s, upload)
-    return await push.run(transport, usable)
-
-
 @dataclass(slots=True, eq=False)
 class _Stripe:
     extra: ExtraConnection
@@ -78,35 +44,49 @@ class _Stripe:
     """Offsets of the chunks that it has sent, until the synchronizer confirms them."""
 
 
-class _StripedPush:
+class StripedPush:
+    """Sends a push from its header's offset on.
+
+    Args:
+        header: the push's header, in which it sets the ``transfer_id``.
+        payload: the whole payload.
+        first_bytes: size of a small first chunk; 0 for none.
+        upload: receives the progress.
+    """
+
     def __init__(
-        self,
-        header: pb.PushHeader,
-        payload: Payload,
-        first_bytes: int,
-        patience_s: float,
-        upload: Upload,
+        self, header: pb.PushHeader, payload: Payload, first_bytes: int, upload: Upload
     ) -> None:
-        self._header = pb.PushHeader()
-        self._header.CopyFrom(header)
-        self._header.transfer_id = new_transfer_id()
+        self._header = header
         self._payload = memoryview(payload)
         self._first_bytes = first_bytes
-        self._patience_s = patience_s
-        start = header.offset_bytes + first_bytes
-        # All streams draw from this one iterator, so each chunk goes to exactly one.
-        self._shared_offsets = _deal_offsets(start, len(payload), upload)
+        self._upload = upload
         self._stripes: dict[asyncio.Task[None], _Stripe] = {}
         self._is_repeating = False
         self._is_over = False
 
-    async def run(self, transport: Transport, extras: list[ExtraConnection]) -> pb.PushResponse:
+    async def run(self, transport: Transport, striping: Striping) -> pb.PushResponse:
+        """Returns the answer. Raises DilocoError if the main stream, on ``transport``, fails."""
+        pool = extra_connections(transport)
+        num_bytes = len(self._payload) - self._header.offset_bytes
+        offered = [] if pool is None else await pool.choose(num_bytes, striping)
+        # A connection rests for a while after a failure.
+        extras = [x for x in offered if not x.rest_left_s and x.num_pushes < _MAX_PUSHES]
+        patience_s = PATIENCE_S + (0 if pool is None else _ROUND_TRIPS * pool.round_trip_s)
+        self._chunk_bytes = STRIPE_CHUNK_BYTES if extras else self._upload.chunk_bytes
+        start = self._header.offset_bytes + self._first_bytes
+        offsets = range(start, len(self._payload), self._chunk_bytes)
+        # All streams draw from this one iterator, so each chunk goes to exactly one.
+        self._shared_offsets = _deal_offsets(offsets, self._upload)
+        if not extras:
+            return await transport.push(self._main_requests(patience_s))
+        self._header.transfer_id = new_transfer_id()
         for extra in extras:
             stripe = _Stripe(extra)
             self._stripes[asyncio.create_task(self._send_stripe(stripe))] = stripe
             extra.num_pushes += 1
         try:
-            response = await transport.push(self._main_requests())
+            response = await transport.push(self._main_requests(patience_s))
             for task, stripe in self._stripes.items():
                 if self._is_repeating and not task.done():
                     stripe.extra.record_failure("a stripe of a push was not confirmed in time")
@@ -117,13 +97,16 @@ class _StripedPush:
                 extra.num_pushes -= 1
             await cancel(*self._stripes)
 
-    async def _main_requests(self) -> AsyncGenerator[pb.PushRequest]:
+    async def _main_requests(self, patience_s: float) -> AsyncGenerator[pb.PushRequest]:
         yield pb.PushRequest(header=self._header)
-        if self._first_bytes:
+        if self._first_bytes and self._header.offset_bytes < len(self._payload):
             yield self._build_chunk(self._header.offset_bytes, self._first_bytes)
+            self._upload.record_progress()
         for offset in self._shared_offsets:
             yield self._build_chunk(offset)
-        await asyncio.wait(self._stripes, timeout=self._patience_s)
+        if not self._stripes:
+            return
+        await asyncio.wait(self._stripes, timeout=patience_s)
         self._is_repeating = True
         stripes = self._stripes.values()
         # A broken stream loses its last chunks, so those are repeated first. The synchronizer
@@ -162,16 +145,16 @@ class _StripedPush:
             stripe.unconfirmed.add(offset)
             yield self._build_chunk(offset)
 
-    def _build_chunk(self, offset: int, num_bytes: int = STRIPE_CHUNK_BYTES) -> pb.PushRequest:
-        data = self._payload[offset : offset + num_bytes]
+    def _build_chunk(self, offset: int, num_bytes: int = 0) -> pb.PushRequest:
+        data = self._payload[offset : offset + (num_bytes or self._chunk_bytes)]
         if crosses_half(offset, len(data), len(self._payload)):
             reach(FaultPoint.MID_PUSH)  # Tests may inject a fault here.
         return raw_message(pb.PushRequest, offset, data)
 
 
-def _deal_offsets(start: int, stop: int, upload: Upload) -> Iterator[int]:
+def _deal_offsets(offsets: range, upload: Upload) -> Iterator[int]:
     """Yields the offset of each chunk, to whichever stream is ready for one."""
-    for offset in range(start, stop, STRIPE_CHUNK_BYTES):
-        upload.record_progress()
+    for offset in offsets:
         yield offset
+        upload.record_progress()
     upload.record_sent()

@@ -33,7 +33,7 @@ async def receive(link: LearnerLink, grant: Grant, requests: Requests) -> Respon
 
     It raises ``TRUNCATED`` if a stripe is lost.
     """
-    stripes = DownloadStripes(link.identity.learner_id, incarnation_to(grant.incarnation))
+    stripes = DownloadStripes(link.name, incarnation_to(grant.incarnation))
     async with _open_connections(link, grant) as extras, aclosing(stripes):
         if extras:
             hello_fields = pb.RecoverHello(
@@ -49,7 +49,7 @@ async def receive(link: LearnerLink, grant: Grant, requests: Requests) -> Respon
 async def donate(link: LearnerLink, grant: Grant, requests: Requests) -> Responses:
     """Makes a donor's ``Recover`` call, and deals its chunks among the main stream and stripes."""
     hello_fields = pb.RecoverHello(
-        learner_id=link.identity.learner_id,
+        learner_id=link.name,
         incarnation=incarnation_to(grant.incarnation),
         transfer_id=new_transfer_id(),
     )
@@ -76,7 +76,7 @@ async def _open_connections(
 ) -> AsyncIterator[list[ExtraConnection]]:
     """Yields as many new connections as the largest push would use, which may be none."""
     layout = link.exchange.layout
-    if layout is None or (pool := extra_connections(link.transport)) is None:
+    if (pool := extra_connections(link.transport)) is None:
         yield []
         return
     codec = get_codec(codec_in_force(grant.settings.codec_up))

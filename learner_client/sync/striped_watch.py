@@ -20,7 +20,7 @@ from decoupled_diloco.rpc.extra_connections import (
 )
 from decoupled_diloco.rpc.wire import malformed
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
-from learner_client.transport.base import Transport
+from learner_client.transport.grpc import Transport
 
 PATIENCE_S: Final = 2.0
 """Seconds to wait for a stripe's chunk, plus `_SLOWDOWN_FACTOR` times the longest wait so far."""

@@ -22,7 +22,7 @@ from decoupled_diloco.fault_points import FaultPoint, crosses_half, reach
 from decoupled_diloco.kernels import Coded, Floats, Sum, bytes_of
 from decoupled_diloco.layout import Layout
 from decoupled_diloco.rpc.range_updates import RangeUpdate
-from decoupled_diloco.rpc.wire import version_from
+from decoupled_diloco.rpc.wire import malformed, version_from
 from decoupled_diloco.v1 import synchronizer_pb2, types_pb2
 from decoupled_diloco.values.versions import DigestKind, Version, copy_digest, digest_of_slabs
 from learner_client.model.tensors import floats_of
@@ -97,7 +97,7 @@ class UpdateStager:
     def __init__(self, layout: Layout) -> None:
         self._layout = layout
         self.largest_bytes = 4 * max(fragment.num_elements for fragment in layout.fragments)
-        self._header: synchronizer_pb2.UpdateHeader | None = None
+        self._header = synchronizer_pb2.UpdateHeader()
         self._stager: Stager | None = None
 
     def begin(self, header: synchronizer_pb2.UpdateHeader) -> None:
@@ -133,14 +133,11 @@ class UpdateStager:
         Raises:
             DilocoError: the chunk is out of order, or the payload does not match its digest.
         """
-        if self._stager is None or self._header is None:
-            raise DilocoError(Reason.MALFORMED, "a chunk came before the header of its update")
+        if self._stager is None:
+            raise malformed("a chunk came before the header of its update")
         data = chunk.data  # every access copies
         if not 0 < len(data) <= MAX_CHUNK_BYTES:
-            raise DilocoError(
-                Reason.MALFORMED,
-                f"a chunk of {len(data)} bytes; 1 to {MAX_CHUNK_BYTES} are allowed",
-            )
+            raise malformed(f"a chunk of {len(data)} bytes; 1 to {MAX_CHUNK_BYTES} are allowed")
         header = self._header
         if crosses_half(self._stager.num_bytes, len(data), header.encoding.payload_bytes):
             reach(FaultPoint.MID_WATCH)  # Tests may inject a fault here.
@@ -148,7 +145,7 @@ class UpdateStager:
         if self._stager.num_bytes < header.encoding.payload_bytes:
             return None
         payload = self._stager.finish()
-        self._stager = self._header = None
+        self._stager = None
         is_delta = header.kind == synchronizer_pb2.UPDATE_KIND_DELTA
         return StagedUpdate(
             fragment=header.fragment,
@@ -175,33 +172,26 @@ def apply_update(
             ``DIGEST_MISMATCH`` if the result differs from the synchronizer's, or a decoding error.
     """
     _, base = held or (None, None)
-    vector, slab_digests = apply_changes([update.decode(held)], base, is_private=is_private)
-    return _verify(update.fragment, vector, slab_digests, update.result)
+    changes = [update.decode(held)]
+    return apply_verified(update.fragment, update.result, changes, base, is_private=is_private)
 
 
-def _verify(fragment: int, vector: Floats, slab_digests: bytes, result: Version) -> torch.Tensor:
-    """Returns a whole fragment as a tensor if it has the digest of ``result``, XXH3 or SHA-256."""
+def apply_verified(
+    fragment: int,
+    result: Version,
+    changes: Sequence[RangeChange],
+    held: torch.Tensor | None,
+    *,
+    is_private: bool = False,
+) -> torch.Tensor:
+    """Like `apply_update`, for the decoded ranges of a fragment. Either all apply or none does."""
+    vector, slab_digests = apply_changes(changes, held, is_private=is_private)
     kind = DigestKind.of(result.digest)
     is_xxh3 = kind is DigestKind.XXH3
     # A store of release 0.1.0 has SHA-256 digests, until each fragment has been merged again.
     digest = digest_of_slabs([slab_digests]) if is_xxh3 else copy_digest(bytes_of(vector), kind)
     check_digest(fragment, digest, result)
     return torch.from_numpy(vector)
-
-
-def apply_ranges(
-    fragment: int,
-    result: Version,
-    ranges: Sequence[RangeUpdate],
-    held: torch.Tensor | None,
-    *,
-    is_private: bool = False,
-) -> torch.Tensor:
-    """Like `apply_update`, for an update from shards. Either all ranges apply or none does."""
-    vector, slab_digests = apply_changes(
-        [decode_range(x) for x in ranges], held, is_private=is_private
-    )
-    return _verify(fragment, vector, slab_digests, result)
 
 
 def decode_range(update: RangeUpdate) -> RangeChange:
@@ -229,7 +219,7 @@ def apply_changes(
         elif held is not None:
             total = Sum(floats_of(held)[part], *terms)
         else:
-            raise DilocoError(Reason.MALFORMED, "a delta came without a base")
+            raise malformed("a delta came without a base")
         # A `Sum` is lazy. This computes it, and hashes the result.
         slab_digests.append(total.write_to(vector[part]))
     return vector, b"".join(slab_digests)
@@ -249,18 +239,15 @@ def check_digest(fragment: int, digest: bytes, result: Version) -> None:
 def _check_encoding(header: synchronizer_pb2.UpdateHeader, num_elements: int) -> None:
     encoding = header.encoding
     if encoding.num_elements != num_elements:
-        raise DilocoError(
-            Reason.MALFORMED,
+        raise malformed(
             f"an update of fragment {header.fragment} has {encoding.num_elements} elements; the "
-            f"fragment has {num_elements}",
+            f"fragment has {num_elements}"
         )
     version_from(header.result)  # Raises for an invalid version.
     if header.kind == synchronizer_pb2.UPDATE_KIND_DELTA:
         version_from(header.base)
     elif header.kind != synchronizer_pb2.UPDATE_KIND_FULL:
-        raise DilocoError(
-            Reason.MALFORMED, f"an update of fragment {header.fragment} has an unknown kind"
-        )
+        raise malformed(f"an update of fragment {header.fragment} has an unknown kind")
     elif encoding.codec not in LOSSLESS:
         raise DilocoError(
             Reason.CODEC_MISMATCH,

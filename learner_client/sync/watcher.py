@@ -8,6 +8,12 @@ versions.
 
 The watcher runs in the background event loop, and computes in threads. The connection's ``synced``
 is done once training may start.
+
+A joining learner need not download weights that it has already. A *candidate* is a fragment's
+published copy in the restored checkpoint, or else its weights in the model. When the learner asks
+for updates, it sends each candidate's digest as a ``Version.guess``. If the leader knows that
+digest, it sends only the later updates, and otherwise the whole fragment. A wrong candidate
+therefore costs only the time to read it.
 """
 
 import asyncio
@@ -17,7 +23,7 @@ import threading
 from collections.abc import AsyncGenerator, Callable, Coroutine, Mapping
 from contextlib import aclosing
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, NoReturn
 
 from decoupled_diloco.codecs import MAX_CHUNK_BYTES
 from decoupled_diloco.compat.wire import with_flags
@@ -58,12 +64,6 @@ Responses = AsyncGenerator[pb.WatchResponse]
 
 _END: Final = object()
 
-# Fetches the next update from the shards while the current one arrives and is applied.
-#
-# The leader's watch stream only announces an update, and the synchronizer's shards have its bytes.
-# Without a fetch in flight, the shards' links would idle for a round trip and for the arithmetic of
-# every update.
-
 
 def is_announcement(header: pb.UpdateHeader) -> bool:
     """Whether no chunks follow a header, because the watcher fetches the update."""
@@ -84,25 +84,21 @@ async def skip_outdated(responses: Responses) -> Responses:
     changed = asyncio.Condition()
 
     async def read() -> None:
-        async with aclosing(responses):
-            async for response in responses:
-                async with changed:
-                    key: object = response.header.fragment
-                    if not is_announcement(response.header):
-                        key = None
-                        await changed.wait_for(lambda: not waiting)
-                    waiting[key] = response
-                    changed.notify_all()
-
-    async def read_to_end() -> None:
         try:
-            await read()
+            async with aclosing(responses):
+                async for response in responses:
+                    async with changed:
+                        key = response.header.fragment if is_announcement(response.header) else None
+                        if key is None:
+                            await changed.wait_for(lambda: not waiting)
+                        waiting[key] = response
+                        changed.notify_all()
         finally:
             async with changed:
                 waiting[_END] = pb.WatchResponse()
                 changed.notify_all()
 
-    reading = asyncio.create_task(read_to_end())
+    reading = asyncio.create_task(read())
     try:
         while True:
             async with changed:
@@ -119,7 +115,10 @@ async def skip_outdated(responses: Responses) -> Responses:
 
 
 class Prefetcher[T]:
-    """Reads one watch stream a message ahead of its consumer.
+    """Reads one watch stream a message ahead of its consumer, and fetches that message's update.
+
+    Without a fetch in flight, the shards' links would idle for a round trip and for the arithmetic
+    of every update.
 
     Args:
         fetch: fetches the ranges of the update that a header announces.
@@ -137,89 +136,28 @@ class Prefetcher[T]:
 
     async def read_ahead(self, responses: Responses) -> Responses:
         """Yields the same messages, and raises the stream's error after the last of them."""
-        queue: asyncio.Queue[pb.WatchResponse | None] = asyncio.Queue()
-        reading = asyncio.create_task(self._read(responses, queue))
-        reading.add_done_callback(lambda _: queue.put_nowait(None))  # None marks the end.
-        try:
-            while (response := await queue.get()) is not None:
-                yield response
-                queue.task_done()
-            await reading
-        finally:
-            await cancel(reading, *self._started.values())
+        async with aclosing(responses):
+            reading = asyncio.create_task(self._read(responses, pb.UpdateHeader()))
+            try:
+                while (response := await reading) is not None:
+                    reading = asyncio.create_task(self._read(responses, response.header))
+                    yield response
+            finally:
+                await cancel(reading, *self._started.values())
 
     async def _read(
-        self, responses: Responses, queue: asyncio.Queue[pb.WatchResponse | None]
-    ) -> None:
-        """Queues each message once the consumer has finished the last, and starts fetches early."""
-        previous_fragment: int | None = None
-        async with aclosing(responses):
-            async for response in responses:
-                header = response.header
-                fragment = header.fragment if is_announcement(header) else None
-                # A fetch names the version that the learner holds, so it starts early only if the
-                # consumer is working on an announcement of another fragment. Any other message
-                # (None) may change this fragment's version.
-                if fragment is not None and previous_fragment not in (None, fragment):
-                    self._started[fragment] = asyncio.create_task(self._fetch(header))
-                await queue.join()
-                queue.put_nowait(response)
-                previous_fragment = fragment
-
-
-# Finds weights that a joining learner has already, so that it need not download them.
-#
-# A *candidate* is a fragment's published copy in the restored checkpoint, or else its weights in
-# the model. When the learner asks for updates, it sends each candidate's digest as a
-# ``Version.guess``. If the leader knows that digest, it sends only the later updates, and otherwise
-# the whole fragment. A wrong candidate therefore costs only the time to read it.
-
-
-class Candidates:
-    """Reads each candidate once, and keeps it until the fragment's first update.
-
-    Args:
-        saved_copy: returns a fragment's published copy from the checkpoint, if any. It blocks.
-
-    Attributes:
-        by_fragment: each candidate's version, which has only a digest, and its values.
-    """
-
-    def __init__(
-        self, link: LearnerLink, saved_copy: Callable[[Fragment], Published | None]
-    ) -> None:
-        self._link = link
-        self._saved_copy = saved_copy
-        # A read goes on in its thread after a lost connection, and the next connection asks again.
-        self._reading = threading.Lock()
-        self.by_fragment: dict[int, tuple[Version, Published]] = {}
-
-    async def read(self, fragment: Fragment) -> Published:
-        """Returns the values of a fragment's candidate. The model must not be training."""
-        return await self._link.runtime.offload(partial(self._read_once, fragment))
-
-    def find_matching(self, fragment: int, version: Version) -> Published | None:
-        """Returns the values of a fragment's candidate, if they have the digest of ``version``."""
-        candidate, values = self.by_fragment.get(fragment, (None, None))
-        return values if candidate == Version.guess(version.digest) else None
-
-    def drop(self, fragment: int) -> None:
-        """Frees a fragment's candidate, if there is one."""
-        self.by_fragment.pop(fragment, None)
-
-    def _read_once(self, fragment: Fragment) -> Published:
-        carrier = self._link.carrier
-        connection = self._link.exchange.connection
-        with self._reading:
-            if fragment.index not in self.by_fragment:
-                if (values := self._saved_copy(fragment)) is None:
-                    values = connection.errands.call(partial(carrier.read, fragment))
-                digest = carrier.digest(fragment, values)
-                self.by_fragment[fragment.index] = Version.guess(digest), values
-                # Keeps the join from timing out.
-                connection.join_progress.reach("candidate", fragment.index)
-            _, candidate_values = self.by_fragment[fragment.index]
-            return candidate_values
+        self, responses: Responses, current: pb.UpdateHeader
+    ) -> pb.WatchResponse | None:
+        """Returns the message after the one that the consumer has, and starts its fetch early."""
+        if (response := await anext(responses, None)) is None:
+            return None
+        header = response.header
+        # A fetch names the version that the learner holds, so it starts early only if the consumer
+        # is working on an announcement of another fragment. Any other message may change this
+        # fragment's version.
+        if header.fragment != current.fragment and all(map(is_announcement, (header, current))):
+            self._started[header.fragment] = asyncio.create_task(self._fetch(header))
+        return response
 
 
 class Watcher:
@@ -228,18 +166,21 @@ class Watcher:
     Args:
         held: published copies from a saved state. Training waits until the watch has confirmed or
             replaced them.
-        candidates: local weights that may equal the published copies that ``held`` lacks.
+        saved_copy: returns a fragment's published copy from the checkpoint, if any. It blocks.
     """
 
     def __init__(
         self,
         link: LearnerLink,
         held: Mapping[int, tuple[Version, Published]],
-        candidates: Candidates,
+        saved_copy: Callable[[Fragment], Published | None],
     ) -> None:
         self._link = link
         self._held: Held = dict(held)
-        self._candidates = candidates
+        self._saved_copy = saved_copy
+        self._candidates: Held = {}  # Each is kept until its fragment's first update.
+        # A read goes on in its thread after a lost connection, and the next connection asks again.
+        self._reading = threading.Lock()
         self._maybe_outdated = set(held)  # fragments whose held copy may be older than the join
         self._run_tokens = 0
         self._backoff = Backoff()
@@ -263,7 +204,25 @@ class Watcher:
         vector = self.vector(fragment.index)
         if vector is None:
             vector = self._link.exchange.bases.get(fragment.index)
-        return await self._candidates.read(fragment) if vector is None else vector
+        return await self._read_candidate(fragment) if vector is None else vector
+
+    async def _read_candidate(self, fragment: Fragment) -> Published:
+        """Returns a candidate's values, which it reads once. The model must not be training."""
+        carrier = self._link.carrier
+        connection = self._link.exchange.connection
+
+        def read() -> Published:
+            with self._reading:
+                if fragment.index not in self._candidates:
+                    if (values := self._saved_copy(fragment)) is None:
+                        values = connection.errands.call(partial(carrier.read, fragment))
+                    digest = carrier.digest(fragment, values)
+                    self._candidates[fragment.index] = Version.guess(digest), values
+                    # Keeps the join from timing out.
+                    connection.join_progress.reach("candidate", fragment.index)
+                return self._candidates[fragment.index][1]
+
+        return await self._link.runtime.offload(read)
 
     async def run(self, grant: Grant) -> None:
         """Watches until the connection is lost.
@@ -275,29 +234,27 @@ class Watcher:
         # The request lists the digests of local weights, so that equal ones are not downloaded.
         for fragment in exchange.layout.fragments:
             if fragment.index not in self._held and not exchange.connection.synced.done():
-                await self._candidates.read(fragment)
+                await self._read_candidate(fragment)
         while True:
             try:
                 try:
                     await self._stream(grant)
                 finally:
-                    exchange.on_watch_ended()
+                    exchange.is_caught_up = False
             except DilocoError as error:
                 self._recover_from(error)
-                await self._link.runtime.sleep(
-                    self._backoff.failed(self._link.runtime.rng.random())
-                )
+                await self._link.runtime.back_off(self._backoff)
 
     def _recover_from(self, error: DilocoError) -> None:
         """Prepares the next attempt after an error, or raises the error."""
-        learner_id = self._link.identity.learner_id
+        learner_id = self._link.name
         fragment = error.details.get("fragment", "")
         if error.reason in FRAGMENT_BROKEN and fragment.isdecimal():
             # Without a version to build on, the next watch gets the whole fragment.
             self._held.pop(int(fragment), None)
-            self._candidates.drop(int(fragment))
+            self._candidates.pop(int(fragment), None)
             if error.reason is Reason.DIGEST_MISMATCH:
-                self._link.exchange.counts.on_digest_mismatch()
+                self._link.exchange.counts.num_digest_mismatches += 1
                 _LOG.error("%s: %s", learner_id, error)
             else:
                 _LOG.warning("%s: %s", learner_id, error)
@@ -308,19 +265,17 @@ class Watcher:
         else:
             raise error
 
-    async def _stream(self, grant: Grant) -> None:
+    async def _stream(self, grant: Grant) -> NoReturn:
         """Runs one ``Watch`` call, and applies its updates. It always ends with an error."""
         link = self._link
         layout = link.exchange.layout
         stager = UpdateStager(layout)
         request = pb.WatchRequest(
             run_id=grant.settings.run_id,
-            watcher_id=link.identity.learner_id,
+            watcher_id=link.name,
             incarnation=incarnation_to(grant.incarnation),
             held=held_to(self.versions),
-            guessed=held_to(
-                {index: version for index, (version, _) in self._candidates.by_fragment.items()}
-            ),
+            guessed=held_to({index: version for index, (version, _) in self._candidates.items()}),
             layout_fingerprint=layout.fingerprint,
             max_chunk_bytes=MAX_CHUNK_BYTES,
             wants_one_caught_up=True,
@@ -328,18 +283,21 @@ class Watcher:
             clock=link.clock(),
         )
         with_flags(request)
-        self._report_missing(layout.num_fragments)
+        connection = link.exchange.connection
+        if len(self._held) < layout.num_fragments and not connection.synced.done():
+            why = "waiting for the published parameters of the run"
+            connection.record_wait("first_parameters", why)
         skipped: set[int] = set()  # fragments for which a later header is on its way
         is_caught_up = False
         fetches = Prefetcher(partial(self._fetch_ranges, request, layout))
         stream = link.routes.watch(request, stager.largest_bytes)
         ranks_fetch = link.carrier.fetches_parts and grant.max_parts > 0
-        expects_announcements = grant.shard_addresses or ranks_fetch or link.identity.site
+        expects_announcements = grant.shard_addresses or ranks_fetch or link.options.client.site
         if expects_announcements:
             stream = fetches.read_ahead(skip_outdated(stream))
         async with contextlib.aclosing(stream) as responses:
             async for response in responses:
-                link.exchange.connection.on_connected()
+                connection.on_connected()
                 kind = response.WhichOneof("kind")
                 if kind == "header":
                     # The clock comes first. It may announce a snapshot that precedes this update.
@@ -358,8 +316,9 @@ class Watcher:
                 if is_caught_up and not skipped:
                     self._maybe_outdated.clear()
                     link.exchange.on_caught_up(link.snapshots.confirm)
-                if not link.exchange.connection.synced.done() or kind == "caught_up":
-                    self._allow_training_if_complete(layout.num_fragments)
+                is_complete = not self._maybe_outdated and len(self._held) == layout.num_fragments
+                if is_complete and (not connection.synced.done() or kind == "caught_up"):
+                    connection.on_all_fragments_held()
         raise DilocoError(Reason.UNAVAILABLE, "the synchronizer ended the stream of updates")
 
     def _observe_clock(self, clock: Clock) -> None:
@@ -372,7 +331,7 @@ class Watcher:
 
     def _base_of(self, fragment: int) -> tuple[Version, Published] | None:
         """Returns the values on which a fragment's next update may build."""
-        return self._held.get(fragment) or self._candidates.by_fragment.get(fragment)
+        return self._held.get(fragment) or self._candidates.get(fragment)
 
     async def _apply_staged(self, staged: StagedUpdate, layout: Layout, grant: Grant) -> None:
         """Applies an update whose chunks have all arrived on the watch stream."""
@@ -395,7 +354,8 @@ class Watcher:
         result = version_from(header.result)
         if fragment >= layout.num_fragments:
             raise malformed(f"an update of fragment {fragment} of {layout.num_fragments}")
-        if (values := self._candidates.find_matching(fragment, result)) is not None:
+        candidate, values = self._candidates.get(fragment, (None, None))
+        if values is not None and candidate == Version.guess(result.digest):
             return Fetched(num_bytes=0, apply=lambda _result, _held: values)  # Already here.
         held, _ = self._base_of(fragment) or (None, None)
         # The fetch fills in each shard's number.
@@ -434,21 +394,11 @@ class Watcher:
 
         vector = await self._link.runtime.offload(prepare)
         self._held[index] = (result, vector)
-        self._candidates.drop(index)
+        self._candidates.pop(index, None)
         self._maybe_outdated.discard(index)
-        exchange.counts.count_bytes(down=num_bytes)
+        exchange.counts.bytes_down += num_bytes
         self._link.snapshots.confirm({index: result})
         exchange.offer(
             Update(fragment=index, version=result, vector=vector, num_tokens=self._run_tokens)
         )
         self._backoff.succeeded()
-
-    def _allow_training_if_complete(self, num_fragments: int) -> None:
-        if not self._maybe_outdated and len(self._held) == num_fragments:
-            self._link.exchange.connection.on_all_fragments_held()
-
-    def _report_missing(self, num_fragments: int) -> None:
-        if len(self._held) < num_fragments and not self._link.exchange.connection.synced.done():
-            self._link.exchange.connection.record_wait(
-                "first_parameters", "waiting for the published parameters of the run"
-            )

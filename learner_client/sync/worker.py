@@ -16,6 +16,7 @@ import logging
 import threading
 from collections import deque
 from collections.abc import AsyncGenerator, Callable, Coroutine, Iterator
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
 
@@ -24,24 +25,22 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.event_loop import loop_factory
 from decoupled_diloco.rpc.wire import incarnation_to
 from decoupled_diloco.threads import Thread, thread_pool
-from decoupled_diloco.v1 import synchronizer_pb2
+from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.values.versions import Incarnation
-from learner_client.core.connection import Event, State, left_out
-from learner_client.core.learner_core import PullRequest
+from learner_client.core.connection import Event, State
 from learner_client.core.retry import REJOIN, Backoff, is_fatal
 from learner_client.state.grants import Grant
 from learner_client.sync import join_wait
-from learner_client.sync.admission import Admission, fetch_facts
+from learner_client.sync.admission import Admission, Identity, fetch_facts
 from learner_client.sync.buffer_sync import BufferSync
-from learner_client.sync.carrier import caller_of
 from learner_client.sync.lease_client import Leaser
 from learner_client.sync.lease_messages import add_failures
 from learner_client.sync.link import LearnerLink, ProcessState
 from learner_client.sync.loader_notes import NoteSender
 from learner_client.sync.pusher import Pusher
+from learner_client.sync.recovery import Recoverer
 from learner_client.sync.state_manager import StateManager
-from learner_client.sync.watcher import Candidates, Watcher
-from learner_client.transport.leaders import LeaderSearch
+from learner_client.sync.watcher import Watcher
 from learner_client.transport.tasks import cancel, together
 
 _LOG = logging.getLogger("learner_client")
@@ -52,25 +51,24 @@ _NUM_THREADS: Final = 2
 _ENDED: Final = frozenset({State.FENCED, State.REFUSED, State.FINISHED})
 
 
+@dataclass(eq=False)
 class Worker:
     """Keeps one learner connected."""
 
-    def __init__(
-        self,
-        link: LearnerLink,
-        search: LeaderSearch,
-        states: StateManager,
-        buffers: BufferSync,
-        process: ProcessState,
-    ) -> None:
-        self._link = link
-        self._name = link.identity.learner_id
+    _link: LearnerLink
+    _identity: Identity
+    _states: StateManager
+    _buffers: BufferSync
+    _process: ProcessState
+
+    def __post_init__(self) -> None:
+        link = self._link
         self._exchange = link.exchange
+        self._connection = link.exchange.connection
         self._runtime = link.runtime
-        self._process = process
-        self._search = search
-        self._states = states
-        self._buffers = buffers
+        self._search = link.search
+        self._pusher = Pusher(link, self._fail_connection, self._notify)
+        self._leaser = Leaser(link)
         self._backoff = Backoff()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread: threading.Thread | None = None
@@ -78,7 +76,7 @@ class Worker:
         self._stop = asyncio.Event()
         self._checkpoint_captured = asyncio.Event()
         self._stop_reason = ""
-        self._notices: deque[synchronizer_pb2.ReportRequest] = deque(maxlen=_MAX_NOTICES)
+        self._notices: deque[pb.ReportRequest] = deque(maxlen=_MAX_NOTICES)
         self._seeded_as: Incarnation | None = None
         self._loss_to_end_quarantine: float | None = None
         self._current_stream: object | None = None
@@ -93,13 +91,12 @@ class Worker:
 
     def start_thread(self) -> None:
         """Starts the background thread."""
-        runner = asyncio.Runner(loop_factory=loop_factory())
-
-        def run() -> None:
-            with runner:
-                runner.run(self._run_in_thread())
-
-        self._thread = Thread(target=run, name="diloco-learner", daemon=True)
+        factory = loop_factory()
+        self._thread = Thread(
+            target=lambda: asyncio.run(self._run_in_thread(), loop_factory=factory),
+            name="diloco-learner",
+            daemon=True,
+        )
         self._thread.start()
 
     def wake(self) -> None:
@@ -148,7 +145,7 @@ class Worker:
         stop = self._loop.create_task(self._stop.wait())
         checkpoints = self._loop.create_task(self._write_checkpoints())
         buffers = self._loop.create_task(self._buffers.run(link))
-        joining = self._loop.create_task(join_wait.follow(link, self._search))
+        joining = self._loop.create_task(join_wait.follow(link))
         try:
             await asyncio.wait((work, stop), return_when=asyncio.FIRST_COMPLETED)
             await self._buffers.flush(link)
@@ -157,7 +154,7 @@ class Worker:
             await self._leave()
             await link.routes.aclose()
             await link.transport.aclose()
-            self._exchange.connection.on_worker_ended()
+            self._connection.on_worker_ended()
 
     async def _write_checkpoints(self) -> None:
         """Writes the checkpoints for snapshots as they are captured, until it is cancelled."""
@@ -173,10 +170,10 @@ class Worker:
                 await self._restore()
             await self._stay_connected()
         except DilocoError as error:
-            self._exchange.connection.fail(error)
+            self._connection.fail(error)
         except Exception as error:
-            _LOG.exception("%s: the background work failed", self._name)
-            self._exchange.connection.fail(
+            _LOG.exception("%s: the background work failed", self._link.name)
+            self._connection.fail(
                 DilocoError(Reason.INTERNAL, f"{type(error).__name__}: {error}; see the log")
             )
 
@@ -197,12 +194,8 @@ class Worker:
             except DilocoError as caught:
                 if is_fatal(error := self._search.on_error(caught)):
                     raise error from None
-                self._exchange.connection.on_disconnected(error)
-                await self._back_off()
-
-    async def _back_off(self) -> None:
-        pause_s = self._backoff.failed(self._runtime.rng.random())
-        await self._runtime.sleep(self._search.pause_s(pause_s))
+                self._connection.on_disconnected(error)
+                await self._search.back_off(self._backoff)
 
     async def _stay_connected(self) -> None:
         """Reconnects until the learner is fenced, refused or finished.
@@ -213,68 +206,66 @@ class Worker:
         """
         link = self._link
         saved = self._states.saved
-        candidates = Candidates(link, self._states.saved_copy)
-        watcher = Watcher(link, {} if saved is None else saved.copies, candidates)
-        pusher = Pusher(link, self._fail_connection, self._notify)
+        watcher = Watcher(link, {} if saved is None else saved.copies, self._states.saved_copy)
+        recoverer = self._states.create_recoverer(link, watcher)
         search = self._search
-        admission = Admission(link, self._search, saved)
+        admission = Admission(link, self._identity, saved)
         search.relay = admission.relay
-        self._states.connect(link, watcher)
         grant = None
-        leaser = Leaser(link)
-        link.data.on_want = lambda: self._call_soon(leaser.wanted.set)
+        link.data.on_want = lambda: self._call_soon(self._leaser.wanted.set)
         try:
-            while self._exchange.connection.state not in _ENDED:
+            while self._connection.state not in _ENDED:
                 try:
                     await search.settle()  # Chooses the synchronizer to talk to.
                     if grant is None:
                         grant = await admission.join(watcher.versions)
-                    await self._run_connection(grant, watcher, pusher, leaser)
+                    await self._run_connection(grant, watcher, recoverer)
                 except DilocoError as caught:
                     error = search.on_error(caught)
                     if error.reason is Reason.LEASE_LOST:
                         link.data.lost()
                         self._exchange.on_leases_lost()
                     if is_fatal(error):
-                        self._exchange.connection.fail(error)
+                        self._connection.fail(error)
                         return
-                    if error.reason in REJOIN or not self._exchange.connection.synced.done():
+                    if error.reason in REJOIN or not self._connection.synced.done():
                         grant = None  # Joins again, as after any error before training has begun.
                     if error.reason not in REJOIN:
-                        self._exchange.connection.on_disconnected(error)
-                    await self._back_off()
+                        self._connection.on_disconnected(error)
+                    await self._search.back_off(self._backoff)
         finally:
-            await self._states.disconnect()
-            await pusher.aclose()
+            await self._states.donor.aclose()
+            await self._pusher.aclose()
             await link.carrier.aclose()
 
     async def _run_connection(
-        self, grant: Grant, watcher: Watcher, pusher: Pusher, leaser: Leaser
+        self, grant: Grant, watcher: Watcher, recoverer: Recoverer | None
     ) -> None:
         """Runs one connection, from a successful join until it is lost."""
         self._notices.clear()
-        pusher.keep_only(grant)
-        caller = caller_of(self._name, grant)
+        self._pusher.keep_only(grant)
+        incarnation = incarnation_to(grant.incarnation)
+        caller = pb.WatchRequest(watcher_id=self._link.name, incarnation=incarnation)
         await self._link.carrier.connect(self._link.routes, self._search.transport.address, caller)
         if grant.seed and self._seeded_as != grant.incarnation:
             await self._buffers.seed(self._link)
-            await self._seed(grant, watcher, pusher)
+            await self._seed(grant, watcher)
             self._seeded_as = grant.incarnation
         self._connection_failure = asyncio.get_running_loop().create_future()
         streams = (
-            self._run_report_stream(grant, pusher),
+            self._run_report_stream(grant),
             watcher.run(grant),
-            self._states.recover(grant),
+            *([] if recoverer is None else [recoverer.run(grant)]),
             asyncio.wait_for(self._connection_failure, None),
             # Raises if updates stall because another synchronizer leads.
             self._search.keep_watch(grant.settings.lease_timeout_s, self._watch_progress),
-            leaser.run(grant),
+            self._leaser.run(grant),
         )
         await together(*map(self._ignore_failure_if_finished, streams))
 
     def _watch_progress(self) -> tuple[bool, int]:
         """Returns whether updates can arrive, and a count that rises with each of their chunks."""
-        connection = self._exchange.connection
+        connection = self._connection
         may_come = connection.online and connection.state is not State.FINISHED
         return may_come, self._link.routes.num_chunks
 
@@ -289,19 +280,19 @@ class Worker:
         try:
             await stream
         except DilocoError:
-            if self._exchange.connection.state is not State.FINISHED:
+            if self._connection.state is not State.FINISHED:
                 raise
 
-    async def _seed(self, grant: Grant, watcher: Watcher, pusher: Pusher) -> None:
+    async def _seed(self, grant: Grant, watcher: Watcher) -> None:
         """Uploads the initial weights of a new run, for as long as the leader wants them."""
         for fragment in self._exchange.layout.fragments:
             vector = await watcher.read_seed(fragment)
-            if not await pusher.seed(fragment.index, vector, grant):
+            if not await self._pusher.seed(fragment, vector, grant):
                 break
-            self._exchange.connection.join_progress.reach("seed", fragment.index)
-        self._exchange.connection.on_event(Event.SEEDED)
+            self._connection.join_progress.reach("seed", fragment.index)
+        self._connection.on_event(Event.SEEDED)
 
-    async def _run_report_stream(self, grant: Grant, pusher: Pusher) -> None:
+    async def _run_report_stream(self, grant: Grant) -> None:
         """Runs the bidirectional report stream."""
         self._current_stream = stream_token = object()
         requests = self._report_requests(grant, stream_token)
@@ -310,8 +301,8 @@ class Worker:
                 try:
                     async for response in responses:
                         self._backoff.succeeded()
-                        self._exchange.connection.on_connected()
-                        self._on_response(response, grant, pusher)
+                        self._connection.on_connected()
+                        self._on_response(response, grant)
                 finally:
                     # A transport may ask for one more request after the call has ended.
                     self._current_stream = None
@@ -322,19 +313,19 @@ class Worker:
                 await requests.aclose()
         raise DilocoError(Reason.UNAVAILABLE, "the synchronizer ended the report stream")
 
-    def _on_response(
-        self, response: synchronizer_pb2.ReportResponse, grant: Grant, pusher: Pusher
-    ) -> None:
+    def _on_response(self, response: pb.ReportResponse, grant: Grant) -> None:
         kind = response.WhichOneof("kind")
         if kind == "pull":
-            self._on_pull(response.pull, grant, pusher)
+            if response.pull.HasField("schedule"):
+                self._on_schedule(response.pull.schedule)
+            self._pusher.on_pull(response.pull, grant)
         elif kind == "schedule":
-            self._on_schedule(response.schedule, pusher)
+            self._on_schedule(response.schedule)
         elif kind == "drain":
-            self._exchange.connection.on_event(Event.DRAIN, "drain", response.drain.reason)
+            self._connection.on_event(Event.DRAIN, "drain", response.drain.reason)
         elif kind == "stop":
             self._exchange.on_last_step(response.stop.global_step)
-            self._exchange.connection.on_event(Event.STOP, "complete", response.stop.reason)
+            self._connection.on_event(Event.STOP, "complete", response.stop.reason)
         elif kind == "snapshot":
             self._link.snapshots.on_notice(
                 grant.term, response.snapshot.global_step, over=response.snapshot.over
@@ -345,20 +336,18 @@ class Worker:
             self._loss_to_end_quarantine = (
                 notice.usual_loss if notice.HasField("usual_loss") else None
             )
-            # An empty reason ends a quarantine, but must not clear any other wait.
-            if notice.reason or self._exchange.connection.reason == Reason.QUARANTINED:
-                self._exchange.connection.record_wait(*left_out(notice.reason, notice.seconds))
+            self._connection.on_quarantine(notice.reason, notice.seconds)
         elif kind == "traced":  # The leader has received this learner's log for replays.
             self._exchange.trace.acknowledged(response.traced)
         elif kind == "donate":
-            self._states.on_donate(response.donate, grant)
+            self._states.donor.on_donate(self._link, response.donate, grant)
         elif kind == "not_leading":
             self._search.observe(response.not_leading.claim, response.not_leading.addresses)
             raise DilocoError(
                 Reason.NOT_LEADING, "the synchronizer is not the leader; searching for the leader"
             )
 
-    def _on_schedule(self, schedule: synchronizer_pb2.Schedule, pusher: Pusher) -> None:
+    def _on_schedule(self, schedule: pb.Schedule) -> None:
         self._exchange.on_schedule(
             schedule.global_step,
             tuple(schedule.due_fragments),
@@ -367,49 +356,27 @@ class Worker:
         )
         if schedule.overwrites:
             self._exchange.distrust_work()
-        pusher.on_committed(schedule.global_step)
+        self._pusher.on_committed(schedule.global_step)
 
-    def _on_pull(self, message: synchronizer_pb2.Pull, grant: Grant, pusher: Pusher) -> None:
-        if message.HasField("schedule"):
-            self._on_schedule(message.schedule, pusher)
-        pull = PullRequest(
-            term=message.term,
-            group=message.group,
-            global_step=message.global_step,
-            fragment=message.fragment,
-            codec=message.codec,
-            skips_zstd=message.skips_zstd,
-            max_parts=message.max_parts,
-            is_relayed=message.is_relayed,
-        )
-        shards = tuple(message.shard_addresses)
-        report_after_s = message.report_preparing_after_seconds
-        decline_reason = pusher.on_pull(pull, grant, shards, report_after_s, message.chunk_bytes)
-        if decline_reason is not None:
-            declined = synchronizer_pb2.PullDeclined(
-                global_step=pull.global_step, fragment=pull.fragment, reason=decline_reason
-            )
-            self._notify(synchronizer_pb2.ReportRequest(pull_declined=declined))
-
-    def _notify(self, notice: synchronizer_pb2.ReportRequest) -> None:
+    def _notify(self, notice: pb.ReportRequest) -> None:
         self._notices.append(notice)
         self._wake.set()
 
     async def _report_requests(
         self, grant: Grant, stream_token: object
-    ) -> AsyncGenerator[synchronizer_pb2.ReportRequest]:
+    ) -> AsyncGenerator[pb.ReportRequest]:
         """Yields a hello, and then notices and step reports, with heartbeats in between.
 
         It ends once ``stream_token`` belongs to an old stream, so that a dead call cannot consume
         the reports of its successor.
         """
-        hello = synchronizer_pb2.ReportHello(
-            learner_id=self._name,
+        hello = pb.ReportHello(
+            learner_id=self._link.name,
             incarnation=incarnation_to(grant.incarnation),
             clock=self._link.clock(),
             usual_loss=self._loss_to_end_quarantine,
         )
-        yield synchronizer_pb2.ReportRequest(hello=with_flags(hello))
+        yield pb.ReportRequest(hello=with_flags(hello))
         if grant.term != self._search.leadership.term:
             # The grant is from an earlier leader and will be rejected. A report would be lost.
             await self._runtime.sleep(grant.settings.heartbeat_interval_s)
@@ -428,7 +395,7 @@ class Worker:
                 step = self._link.encode_report(report)
                 notes.add(step, self._exchange.signals.loaders)
                 try:
-                    yield synchronizer_pb2.ReportRequest(inner_step=step)
+                    yield pb.ReportRequest(inner_step=step)
                     is_sent = True
                 finally:
                     if not is_sent:
@@ -442,39 +409,39 @@ class Worker:
             except TimeoutError:
                 if self._current_stream is not stream_token:
                     return
-                heartbeat = synchronizer_pb2.Heartbeat(
+                heartbeat = pb.Heartbeat(
                     clock=self._link.clock(),
                     idle_seconds=self._process.idle_seconds(),
                     paused=self._process.is_paused(),
                 )
-                yield synchronizer_pb2.ReportRequest(heartbeat=heartbeat)
+                yield pb.ReportRequest(heartbeat=heartbeat)
                 due_at = self._runtime.clock() + interval_s
 
-    def _take_notices(self, grant: Grant) -> Iterator[synchronizer_pb2.ReportRequest]:
+    def _take_notices(self, grant: Grant) -> Iterator[pb.ReportRequest]:
         """Yields the queued notices, the snapshots that lack this learner, and the warnings."""
         while self._notices:
             yield self._notices.popleft()
         for name, reason in self._link.snapshots.take_missing():
             if name.term == grant.term:
-                missing = synchronizer_pb2.PartMissing(global_step=name.global_step, reason=reason)
-                yield synchronizer_pb2.ReportRequest(part_missing=missing)
+                missing = pb.PartMissing(global_step=name.global_step, reason=reason)
+                yield pb.ReportRequest(part_missing=missing)
         # A learner that is about to leave keeps its warnings for the ``Leave`` request.
-        if not self._exchange.connection.keeps_warnings:
+        if not self._connection.keeps_warnings:
             for warning in self._take_warnings():
-                yield synchronizer_pb2.ReportRequest(warning=warning)
+                yield pb.ReportRequest(warning=warning)
 
-    def _take_warnings(self) -> Iterator[synchronizer_pb2.LearnerWarning]:
-        for code, message in self._exchange.connection.take_warnings():
-            yield synchronizer_pb2.LearnerWarning(reason=code, message=message)
+    def _take_warnings(self) -> Iterator[pb.LearnerWarning]:
+        for code, message in self._connection.take_warnings():
+            yield pb.LearnerWarning(reason=code, message=message)
 
     async def _leave(self) -> None:
         """Sends Leave so that no round waits for this learner. Gives up after a short timeout."""
         grant = self._exchange.last_grant
-        state = self._exchange.connection.state
+        state = self._connection.state
         if grant is not None and state not in (State.FENCED, State.REFUSED):
             data = self._link.data
-            request = synchronizer_pb2.LeaveRequest(
-                learner_id=self._name,
+            request = pb.LeaveRequest(
+                learner_id=self._link.name,
                 incarnation=incarnation_to(grant.incarnation),
                 reason=self._stop_reason,
                 clock=self._link.clock(),
@@ -484,5 +451,5 @@ class Worker:
             add_failures(request, data.list_failures())
             with contextlib.suppress(DilocoError, TimeoutError):
                 async with self._runtime.limit(_LEAVE_S):
-                    self._exchange.connection.on_left(await self._link.transport.leave(request))
-        self._exchange.connection.on_event(Event.LEAVE, "left", self._stop_reason)
+                    self._connection.farewell = await self._link.transport.leave(request)
+        self._connection.on_event(Event.LEAVE, "left", self._stop_reason)

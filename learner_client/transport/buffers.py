@@ -8,7 +8,7 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.wire import malformed
 from decoupled_diloco.storage.buffer_sets import BufferReceiver, BufferSet
 from decoupled_diloco.v1 import buffers_pb2 as pb
-from learner_client.transport.base import Transport
+from learner_client.transport.grpc import Transport
 
 
 async def upload_buffers(transport: Transport, offer: pb.BufferOffer, payload: bytes) -> None:

@@ -2,6 +2,7 @@
 
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from functools import partial
+from typing import Any
 
 from decoupled_diloco.compat import watch
 from decoupled_diloco.compat.wire import refuse_older_server
@@ -24,11 +25,14 @@ from decoupled_diloco.v1 import synchronizer_pb2 as pb
 
 
 class GrpcTransport:
-    """Two TCP connections: reports, Join and Leave on one, pushes and updates on the other.
+    """The RPCs of one synchronizer, in protobuf messages.
 
-    A recovery opens a third, so that pushes and updates do not queue behind its megabytes.
+    It has two TCP connections: reports, Join and Leave on one, pushes and updates on the other. A
+    recovery opens a third, so that pushes and updates do not queue behind its megabytes.
 
-    Create it within the event loop that uses it. A forked child must not use it.
+    Every network error becomes a ``DilocoError``, and an unreachable peer is ``UNAVAILABLE``.
+    Calling ``aclose()`` on a response stream ends its call. Create the transport within the event
+    loop that uses it. A forked child must not use it.
 
     Args:
         address: ``host:port`` of the synchronizer.
@@ -52,14 +56,15 @@ class GrpcTransport:
     ) -> None:
         self._address = address
         self._control = RotatingConnection(address, "control", security, opener)
-        bulk = partial(RotatingConnection, address, "bulk", security, opener, control=self._control)
-        self._open_bulk = bulk
-        self._bulk = bulk()
+        self._open_bulk = partial(
+            RotatingConnection, address, "bulk", security, opener, control=self._control
+        )
+        self._bulk = self._open_bulk()
         self._recovery: RotatingConnection | None = None
-        self.extras = ExtraConnections(self._control, bulk, connections)
+        self.extras = ExtraConnections(self._control, self._open_bulk, connections)
 
     async def get_run(self, request: admin_pb2.GetRunRequest) -> admin_pb2.GetRunResponse:
-        """See ``Transport``."""
+        """Returns the run's settings and layout."""
         run = await self._greet(lambda link: link.admin.GetRun(request, timeout=ADMIN_DEADLINE_S))
         # An observer begins with this request, as a learner with a join.
         if request.lists_unshared:
@@ -82,7 +87,7 @@ class GrpcTransport:
         )
 
     async def join(self, request: pb.JoinRequest) -> pb.JoinResponse:
-        """See ``Transport``."""
+        """Joins the run."""
         sent = packed(request)
         response = await self._greet(
             lambda link: link.synchronizer.Join(sent, timeout=JOIN_DEADLINE_S)
@@ -93,30 +98,33 @@ class GrpcTransport:
     def report(
         self, requests: AsyncIterator[pb.ReportRequest]
     ) -> AsyncGenerator[pb.ReportResponse]:
-        """See ``Transport``."""
+        """Opens the report stream."""
         return self._control.stream(lambda link: link.synchronizer.Report(requests))
 
     async def push(self, requests: AsyncIterator[pb.PushRequest]) -> pb.PushResponse:
-        """See ``Transport``. The caller sets the deadline, because it knows the size."""
+        """Sends one outer gradient; the answer may come before all was sent.
+
+        The caller sets the deadline, because it knows the size.
+        """
         return await self._bulk.ask(lambda link: link.synchronizer.Push(requests))
 
     def watch(self, request: pb.WatchRequest) -> AsyncGenerator[pb.WatchResponse]:
-        """See ``Transport``."""
+        """Opens the stream of updates."""
         return self._bulk.stream(lambda link: link.synchronizer.Watch(request))
 
     def fetch_range(self, request: pb.FetchRangeRequest) -> AsyncGenerator[pb.WatchResponse]:
-        """See ``Transport``."""
+        """Opens the stream of the updates of one range or part."""
         responses = self._bulk.stream(lambda link: link.synchronizer.FetchRange(request))
         return watch.stream(responses, request, self.watch)
 
     async def offer_stripes(self, request: pb.OfferStripesRequest) -> pb.OfferStripesResponse:
-        """See ``Transport``."""
+        """Asks how many connections may share a transfer, which also tests the bulk connection."""
         return await self._bulk.ask(
             lambda link: watch.ask(link.synchronizer, request, pb.OfferStripesResponse)
         )
 
     async def lend_cut(self, request: pb.LendCutRequest) -> pb.LendCutResponse:
-        """See ``Transport``."""
+        """Borrows, renews or returns a cut."""
         return await self._bulk.ask(
             lambda link: watch.ask(link.synchronizer, request, pb.LendCutResponse)
         )
@@ -124,13 +132,13 @@ class GrpcTransport:
     async def get_seed_progress(
         self, request: pb.GetSeedProgressRequest
     ) -> pb.GetSeedProgressResponse:
-        """See ``Transport``."""
+        """Asks how far the upload of the first model is."""
         return await self._bulk.ask(
             lambda link: watch.ask(link.synchronizer, request, pb.GetSeedProgressResponse)
         )
 
     async def lease_data(self, request: pb.LeaseDataRequest) -> pb.LeaseDataResponse:
-        """See ``Transport``."""
+        """Asks for a range of the training data."""
         return await self._control.ask(
             lambda link: link.synchronizer.LeaseData(request, timeout=LEASE_DEADLINE_S)
         )
@@ -138,12 +146,12 @@ class GrpcTransport:
     def recover(
         self, requests: AsyncIterator[pb.RecoverRequest]
     ) -> AsyncGenerator[pb.RecoverResponse]:
-        """See ``Transport``."""
+        """Opens a recovery, as its recipient or as a donor."""
         self._recovery = self._recovery or self._open_bulk()
         return self._recovery.stream(lambda link: link.synchronizer.Recover(requests))
 
     async def leave(self, request: pb.LeaveRequest) -> pb.LeaveResponse:
-        """See ``Transport``."""
+        """Leaves the run."""
         return await self._control.ask(
             lambda link: link.synchronizer.Leave(request, timeout=LEAVE_DEADLINE_S)
         )
@@ -151,17 +159,17 @@ class GrpcTransport:
     async def offer_buffers(
         self, requests: AsyncIterator[buffers_pb2.OfferBuffersRequest]
     ) -> buffers_pb2.OfferBuffersResponse:
-        """See ``Transport``."""
+        """Offers a learner's buffers; the answer may come before all was sent."""
         return await self._bulk.ask(lambda link: link.synchronizer.OfferBuffers(requests))
 
     def fetch_buffers(
         self, request: buffers_pb2.FetchBuffersRequest
     ) -> AsyncGenerator[buffers_pb2.FetchBuffersResponse]:
-        """See ``Transport``."""
+        """Opens the stream of the run's buffers."""
         return self._bulk.stream(lambda link: link.synchronizer.FetchBuffers(request))
 
     async def aclose(self) -> None:
-        """See ``Transport``."""
+        """Closes the connections; calls in flight end with ``UNAVAILABLE``."""
         await self._control.aclose()
         await self._bulk.aclose()
         if self._recovery is not None:
@@ -188,3 +196,44 @@ class GrpcTransport:
             "port or a proxy without a route; give the --address of `diloco-synchronizer serve`",
             address=self._address,
         )
+
+
+class SwitchingTransport:
+    """A `GrpcTransport` that connects on its first call and disconnects when it is redirected.
+
+    Args:
+        connect: opens the transport to an address, within the event loop.
+
+    Attributes:
+        open: opens a separate transport to an address. The caller must close it.
+    """
+
+    def __init__(self, connect: Callable[[str], GrpcTransport], address: str) -> None:
+        self.open = connect
+        self.address = address
+        self._calls: GrpcTransport | None = None
+
+    def __getattr__(self, name: str) -> Any:  # noqa: ANN401 - any member of a transport
+        """Returns a member of the current transport. Do not keep it across a switch."""
+        return getattr(self.current(), name)
+
+    def current(self) -> GrpcTransport:
+        """Returns the transport to the current address, and opens it if need be."""
+        if self._calls is None:
+            self._calls = self.open(self.address)
+        return self._calls
+
+    async def switch(self, address: str, calls: GrpcTransport | None) -> None:
+        """Redirects future calls to ``calls``, which it then owns. Others get ``UNAVAILABLE``."""
+        left = self._calls
+        self._calls = calls
+        self.address = address
+        if left is not None:
+            await left.aclose()
+
+    async def aclose(self) -> None:
+        """Closes the current transport."""
+        await self.switch(self.address, None)
+
+
+type Transport = GrpcTransport | SwitchingTransport

@@ -8,10 +8,10 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from dataclasses import dataclass
-from typing import Any, Final
+from functools import partial
+from typing import Final, NamedTuple
 
-from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.channel import check_target
 from decoupled_diloco.rpc.wire import run_request
 from decoupled_diloco.security.credentials import PLAINTEXT, Security
@@ -19,9 +19,8 @@ from decoupled_diloco.v1 import admin_pb2, synchronizer_pb2, types_pb2
 from learner_client.config.addresses import read_addresses, usable_addresses
 from learner_client.core.leadership import Answer, Leadership, Move, Stall
 from learner_client.core.progress import Reminder
-from learner_client.core.retry import REJOIN, is_fatal
-from learner_client.transport.base import Transport
-from learner_client.transport.grpc import GrpcTransport
+from learner_client.core.retry import REJOIN, Backoff, is_fatal
+from learner_client.transport.grpc import GrpcTransport, SwitchingTransport, Transport
 from learner_client.transport.runtime import Runtime
 from learner_client.transport.tasks import cancel
 
@@ -39,44 +38,6 @@ _CREDENTIAL_ERRORS: Final = frozenset(
 """Errors about this process's credentials. They are reported in preference to "no leader"."""
 
 _MAX_DIGITS: Final = 18
-
-
-class SwitchingTransport:
-    """A ``Transport`` that connects on its first call and disconnects when it is redirected.
-
-    Args:
-        connect: opens the transport to an address, within the event loop.
-
-    Attributes:
-        open: opens a separate transport to an address. The caller must close it.
-    """
-
-    def __init__(self, connect: Callable[[str], Transport], address: str) -> None:
-        self.open = connect
-        self.address = address
-        self._calls: Transport | None = None
-
-    def __getattr__(self, name: str) -> Any:  # noqa: ANN401 - any member of a transport
-        """Returns a member of the current transport. Do not keep it across a switch."""
-        return getattr(self.current(), name)
-
-    def current(self) -> Transport:
-        """Returns the transport to the current address, and opens it if need be."""
-        if self._calls is None:
-            self._calls = self.open(self.address)
-        return self._calls
-
-    async def switch(self, address: str, calls: Transport | None) -> None:
-        """Redirects future calls to ``calls``, which it then owns. Others get ``UNAVAILABLE``."""
-        left = self._calls
-        self._calls = calls
-        self.address = address
-        if left is not None:
-            await left.aclose()
-
-    async def aclose(self) -> None:
-        """See ``Transport``."""
-        await self.switch(self.address, None)
 
 
 def number_in(error: DilocoError, key: str) -> int | None:
@@ -120,8 +81,7 @@ class LoadWatcher:
             _LOG.info("%s: the synchronizer at %s is still loading the model", self._name, address)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Probe:
+class Probe(NamedTuple):
     """The result of probing one synchronizer.
 
     Attributes:
@@ -131,9 +91,9 @@ class Probe:
     """
 
     answer: Answer
-    run: admin_pb2.GetRunResponse | None
-    error: DilocoError | None
-    calls: Transport
+    calls: GrpcTransport
+    run: admin_pb2.GetRunResponse | None = None
+    error: DilocoError | None = None
 
 
 class LeaderSearch:
@@ -144,7 +104,6 @@ class LeaderSearch:
         learner_id: the caller's id if it is a learner. Its probes carry the id while it waits for a
             working leader, so that a standby can tell whether it would do better.
         run_id: the run to find. Empty accepts any run.
-        transport: factory for a single fixed transport, used instead of ``addresses``.
         connect: factory that opens a custom transport to a given address, instead of gRPC.
         on_move: called on every switch to another synchronizer.
         connections: see `GrpcTransport`.
@@ -154,7 +113,7 @@ class LeaderSearch:
 
     Raises:
         UsageError: ``CONFIG_INVALID`` for a malformed address. ``CONFIG_CONFLICT`` for plaintext
-            beyond loopback, or unless exactly one of ``addresses`` and ``transport`` is given.
+            beyond loopback.
     """
 
     def __init__(
@@ -165,31 +124,18 @@ class LeaderSearch:
         learner_id: str = "",
         run_id: str = "",
         security: Security = PLAINTEXT,
-        transport: Callable[[], Transport] | None = None,
-        connect: Callable[[str], Transport] | None = None,
+        connect: Callable[[str], GrpcTransport] | None = None,
         runtime: Runtime | None = None,
         on_move: Callable[[Move], None] | None = None,
         connections: int = 0,
     ) -> None:
-        if (transport is None) == (not addresses) or (
-            transport is not None and connect is not None
-        ):
-            raise UsageError(
-                Reason.CONFIG_CONFLICT, "give the synchronizer's address, or a transport"
-            )
-        known = ("",) if transport is not None else read_addresses(addresses)
-        for address in known if transport is None and connect is None else ():
-            check_target(address, security)
-
-        def dial(address: str) -> Transport:
-            if transport is not None:
-                return transport()
-            if connect is not None:
-                return connect(address)
-            return GrpcTransport(address, security, connections=connections)
-
+        known = read_addresses(addresses)
+        self._security = security if connect is None else Security(insecure=True)
+        for address in known:
+            check_target(address, self._security)
+        connect = connect or partial(GrpcTransport, security=security, connections=connections)
         self.leadership = Leadership(known)
-        self.transport = SwitchingTransport(dial, self.leadership.current)
+        self.transport = SwitchingTransport(connect, self.leadership.current)
         self.relay: Callable[[Transport], Awaitable[None]] | None = None
         self._name = name
         self._learner_id = learner_id
@@ -197,8 +143,6 @@ class LeaderSearch:
         self._runtime = runtime or Runtime()
         self.loads = LoadWatcher(name, self._runtime.clock)
         self._run_id = run_id
-        self._security = security if connect is None else Security(insecure=True)
-        self._may_learn = transport is None
         self._on_move = on_move
         self.claim: types_pb2.LeadershipClaim | None = None
         self._joined: types_pb2.LeadershipClaim | None = None
@@ -211,7 +155,7 @@ class LeaderSearch:
         Raises:
             DilocoError: CONFIG_CONFLICT if this process may not connect to it.
         """
-        if not self._may_learn or not usable_addresses([address], self._security):
+        if not usable_addresses([address], self._security):
             why = "this learner may not connect to the address; check --advertise and TLS"
             raise DilocoError(Reason.CONFIG_CONFLICT, why)
         return self.transport.open(address)
@@ -248,8 +192,8 @@ class LeaderSearch:
         if claim.term < self.leadership.highest:
             raise DilocoError(
                 Reason.NOT_LEADING,
-                f"{self._at()} leads term {claim.term}, but term {self.leadership.highest} "
-                "exists: it is partitioned from its peers",
+                f"{self.leadership.current} leads term {claim.term}, but term "
+                f"{self.leadership.highest} exists: it is partitioned from its peers",
             )
         self._run_id = self._run_id or claim.run_id
         self._learn(response.addresses)
@@ -261,12 +205,12 @@ class LeaderSearch:
 
         A fatal error from a stale leader, such as FENCED, becomes NOT_LEADING.
         """
-        self.loads.observe(self.leadership.current, error)
-        error_term = self._term_of(error)
-        self._learn(error.details.get("addresses", "").split(","))
         leadership = self.leadership
+        error_term = self._learn_from_error(leadership.current, error)
         if error.reason is Reason.BAD_CLAIM and self.claim is not None:
-            self._disown()
+            # Fall back to the claim of the last join, or to none if that is the rejected one.
+            self.claim = None if self.claim == self._joined else self._joined
+            leadership.drop_forged_claim()
             return DilocoError(
                 Reason.NOT_LEADING, f"a leadership claim was rejected: {error.message}"
             )
@@ -277,7 +221,7 @@ class LeaderSearch:
         if is_fatal(error) and is_stale:
             error = DilocoError(
                 Reason.NOT_LEADING,
-                f"{self._at()} returned {error.reason}, but it is a stale leader: term "
+                f"{leadership.current} returned {error.reason}, but it is a stale leader: term "
                 f"{leadership.highest} exists",
             )
         if error.reason not in REJOIN or not leadership.is_current_latest:
@@ -286,15 +230,15 @@ class LeaderSearch:
             self._lost = True
         return error
 
-    def _disown(self) -> None:
-        """Drops a rejected claim, and falls back to the claim of the last join or to none."""
-        is_joined = self.claim == self._joined
-        self.claim = None if is_joined else self._joined
-        self.leadership.drop_forged_claim()
-
     def _learn(self, addresses: Iterable[str]) -> None:
-        if self._may_learn:
-            self.leadership.add_addresses(usable_addresses(addresses, self._security))
+        self.leadership.add_addresses(usable_addresses(addresses, self._security))
+
+    def _learn_from_error(self, address: str, error: DilocoError) -> int | None:
+        """Records the addresses and the load in an error. Returns its term, if it has our run's."""
+        self._learn(error.details.get("addresses", "").split(","))
+        self.loads.observe(address, error)
+        is_ours = self._is_of_our_run(error.details.get("run_id", ""))
+        return number_in(error, "term") if is_ours else None
 
     def _is_of_our_run(self, run_id: str) -> bool:
         return not (run_id and self._run_id) or run_id == self._run_id
@@ -302,9 +246,6 @@ class LeaderSearch:
     @property
     def _has_choice(self) -> bool:
         return len(self.leadership.addresses) > 1
-
-    def _at(self) -> str:
-        return self.leadership.current or "the synchronizer"
 
     # -- choosing a synchronizer -------------------------------------------------------------
 
@@ -320,9 +261,10 @@ class LeaderSearch:
             await self.find()
         self._lost = False
 
-    def pause_s(self, backoff_s: float) -> float:
-        """Returns the seconds until the next attempt. The delay is capped if there are standbys."""
-        return min(backoff_s, _ASK_INTERVAL_S) if self._has_choice else backoff_s
+    async def back_off(self, backoff: Backoff) -> None:
+        """Counts a failure, and waits for the next attempt. The delay is capped with standbys."""
+        pause_s = backoff.failed(self._runtime.rng.random())
+        await self._runtime.sleep(min(pause_s, _ASK_INTERVAL_S) if self._has_choice else pause_s)
 
     async def find(self) -> admin_pb2.GetRunResponse:
         """Probes all synchronizers, switches to the leader and returns its run description.
@@ -334,12 +276,10 @@ class LeaderSearch:
         best = self.leadership.choose([item.answer for item in probes])
         chosen = next((item for item in probes if item.answer is best), None)
         try:
-            if best is None:
+            if chosen is None or chosen.run is None:
                 await self._relay(probes)
                 raise self._no_leader_error(probes)
-            assert chosen is not None, "one of those asked"
-            assert chosen.run is not None, "it leads"
-            await self._switch_to(best, chosen.calls)
+            await self._switch_to(chosen.answer, chosen.calls)
             return chosen.run
         finally:
             for item in probes:
@@ -359,8 +299,7 @@ class LeaderSearch:
         Raises:
             DilocoError: NOT_LEADING if the caller should leave the current synchronizer.
         """
-        if not (self._runtime.has_time and self._may_learn):
-            # Without timeouts nothing stalls, and a fixed transport has no alternatives.
+        if not self._runtime.has_time:  # Without timeouts nothing stalls.
             await asyncio.get_running_loop().create_future()
         stall = Stall(lease_timeout_s)
         while True:
@@ -368,7 +307,7 @@ class LeaderSearch:
             now = self._runtime.clock()
             is_due = stall.is_due(now, online=online, num_versions=num_versions)
             if is_due or (stall.raises_doubt() and await self._is_leader_silent()):
-                await self.look()
+                await self._look()
                 stall.on_probed(has_leader=not self._misses_leader)
             await self._runtime.sleep(lease_timeout_s / _LOOKS_PER_LEASE)
 
@@ -383,7 +322,7 @@ class LeaderSearch:
             return True
         return False
 
-    async def look(self) -> None:
+    async def _look(self) -> None:
         """Probes all synchronizers while staying connected to the current one.
 
         Raises:
@@ -401,20 +340,16 @@ class LeaderSearch:
                 f"no updates from {leadership.current}; probe results: {_describe(probes)}",
             )
 
-    async def _switch_to(self, best: Answer, calls: Transport) -> None:
-        leadership = self.leadership
+    async def _switch_to(self, best: Answer, calls: GrpcTransport) -> None:
         left = self.leadership.current
-        is_move = leadership.term > 0 and best.address != left
-        leadership.chosen(best)
+        is_move = self.leadership.term > 0 and best.address != left
+        self.leadership.chosen(best)
         await self.transport.switch(best.address, calls)
         if is_move:
-            move = Move(left=left, address=best.address, term=best.term, why=self._why)
-            _LOG.info(
-                "%s: switched from %s to %s, which leads term %d: %s",
-                self._name, move.left, move.address, move.term, move.why,
-            )  # fmt: skip
+            text = "%s: switched from %s to %s, which leads term %d: %s"
+            _LOG.info(text, self._name, left, best.address, best.term, self._why)
             if self._on_move is not None:
-                self._on_move(move)
+                self._on_move(Move(left=left, address=best.address, term=best.term, why=self._why))
 
     async def _relay(self, probes: Sequence[Probe]) -> None:
         """Forwards the signed claim of the latest term to leaders of earlier terms."""
@@ -500,41 +435,27 @@ class LeaderSearch:
         try:
             async with self._runtime.limit(ASK_DEADLINE_S):
                 run = await calls.get_run(request)
-            return self._read(address, run, calls)
+            run_id = run.claim.run_id or run.settings.run_id
+            if not self._is_of_our_run(run_id):
+                text = f"it serves run {run_id!r}, not {self._run_id!r}; check the address"
+                raise DilocoError(Reason.RUN_MISMATCH, text)
         except TimeoutError:
-            text = f"no answer within {ASK_DEADLINE_S:.0f} s"
-            return self._failed_probe(address, DilocoError(Reason.UNAVAILABLE, text), calls)
-        except DilocoError as error:
-            return self._failed_probe(address, error, calls)
+            error = DilocoError(Reason.UNAVAILABLE, f"no answer within {ASK_DEADLINE_S:.0f} s")
+        except DilocoError as caught:
+            error = caught
         except BaseException:
             await calls.aclose()
             raise
-
-    def _read(self, address: str, run: admin_pb2.GetRunResponse, calls: Transport) -> Probe:
-        run_id = run.claim.run_id or run.settings.run_id
-        if not self._is_of_our_run(run_id):
-            text = f"it serves run {run_id!r}, not {self._run_id!r}; check the address"
-            return self._failed_probe(address, DilocoError(Reason.RUN_MISMATCH, text), calls)
-        self.observe(run.claim)
-        answer = Answer(address=address, leads=True, term=run.claim.term)
-        return Probe(answer=answer, run=run, error=None, calls=calls)
-
-    def _failed_probe(self, address: str, error: DilocoError, calls: Transport) -> Probe:
+        else:
+            self.observe(run.claim)
+            return Probe(Answer(address=address, leads=True, term=run.claim.term), calls, run=run)
         answer = Answer(
             address=address,
             follows=error.reason is Reason.NOT_LEADING,
-            term=self._term_of(error) or 0,
+            term=self._learn_from_error(address, error) or 0,
             detail=str(error.reason),
         )
-        self._learn(error.details.get("addresses", "").split(","))
-        self.loads.observe(address, error)
-        return Probe(answer=answer, run=None, error=error, calls=calls)
-
-    def _term_of(self, error: DilocoError) -> int | None:
-        """Returns the term that an error reports for this run, or None."""
-        if not self._is_of_our_run(error.details.get("run_id", "")):
-            return None
-        return number_in(error, "term")
+        return Probe(answer, calls, error=error)
 
 
 async def _answers(tasks: Sequence[asyncio.Task[Probe]]) -> list[Probe]:

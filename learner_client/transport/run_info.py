@@ -3,7 +3,6 @@
 import asyncio
 import logging
 import os
-import random
 import socket
 from collections.abc import Sequence
 from functools import partial
@@ -17,7 +16,7 @@ from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1 import admin_pb2
 from learner_client.config.environment import read_environment
 from learner_client.core.retry import Backoff
-from learner_client.transport.base import Transport
+from learner_client.transport.grpc import Transport
 from learner_client.transport.leaders import LeaderSearch
 
 _LOG = logging.getLogger(__name__)
@@ -54,10 +53,10 @@ def wait_for_settings(
     caller = defaults.learner_id or f"{os.getpid()}@{socket.gethostname()}"
     security = security or defaults.security()
     search = LeaderSearch(address, name="settings", learner_id=caller, security=security)
-    return asyncio.run(_wait(search, timeout_s, random.Random()))
+    return asyncio.run(_wait(search, timeout_s))
 
 
-async def _wait(search: LeaderSearch, timeout_s: float | None, rng: random.Random) -> RunSettings:
+async def _wait(search: LeaderSearch, timeout_s: float | None) -> RunSettings:
     address = ",".join(search.leadership.addresses)
     backoff = Backoff()
     last = None
@@ -73,7 +72,7 @@ async def _wait(search: LeaderSearch, timeout_s: float | None, rng: random.Rando
                     if last is None or last.reason is not error.reason:
                         _LOG.info("waiting for the synchronizer at %s: %s", address, error)
                     last = error
-                await asyncio.sleep(search.pause_s(backoff.failed(rng.random())))
+                await search.back_off(backoff)
     except TimeoutError:
         raise last or DilocoError(
             Reason.UNAVAILABLE, f"{address} did not answer within {timeout_s} s"

@@ -6,6 +6,8 @@ import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 
+from learner_client.core.retry import Backoff
+
 
 def _loop_time() -> float:
     """Returns the running loop's time, which is virtual in a simulated loop."""
@@ -37,6 +39,10 @@ class Runtime:
         if self.has_threads:
             return await asyncio.to_thread(work)
         return work()
+
+    async def back_off(self, backoff: Backoff) -> None:
+        """Counts a failure, and waits before the next attempt."""
+        await self.sleep(backoff.failed(self.rng.random()))
 
     def limit(self, seconds: float) -> asyncio.Timeout:
         """Returns a timeout for ``async with``. It never fires if ``has_time`` is False."""

@@ -58,9 +58,9 @@ def test_a_seed_does_not_depend_on_the_speed_of_the_machine(
     overheads_s = set()
     report = Exchange.report
 
-    def note_overhead(exchange: Exchange, **step: Any) -> None:
+    def note_overhead(exchange: Exchange, **step: Any) -> object:
         overheads_s.add(step["overhead_s"])
-        report(exchange, **step)
+        return report(exchange, **step)
 
     monkeypatch.setattr(Exchange, "report", note_overhead)
     monkeypatch.setattr(time, "perf_counter", itertools.count(step=3.0).__next__)

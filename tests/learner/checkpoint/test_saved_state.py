@@ -120,9 +120,7 @@ def test_misuse_raises_a_usage_error():
     with pytest.raises(UsageError, match="learner_id is empty"):
         make_learner(service, make_model(), learner_id="")
     with pytest.raises(UsageError, match=r"^CONFIG_CONFLICT.*DILOCO_ADDRESS"):
-        make_learner(service, make_model(), _transport=None)
-    with pytest.raises(UsageError, match="address, or a transport"):
-        make_learner(service, make_model(), address="127.0.0.1:1")
+        make_learner(service, make_model(), address="")
     with pytest.raises(UsageError, match="inside 'with learner:'"):
         make_learner(service, make_model()).step(num_tokens=1)
 

@@ -5,10 +5,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from decoupled_diloco.errors import DilocoError, Reason
-from learner_client.core.connection import TRANSITIONS, Connection, Event, State
+from learner_client.core.connection import TRANSITIONS, Change, Event, State
 from learner_client.core.learner_core import PendingUpdates
 from learner_client.core.reports import StepReport, merge_reports
 from learner_client.core.retry import Backoff, is_fatal
+from learner_client.state.connection import SharedConnection
 
 # -- pending updates -----------------------------------------------------------------------
 
@@ -116,15 +117,18 @@ def test_only_permanent_errors_are_fatal(reason, fatal):
 # -- connection ----------------------------------------------------------------------------
 
 
-def reach(*events: Event) -> Connection:
-    connection = Connection()
+def reach(*events: Event) -> tuple[SharedConnection, list[Change]]:
+    """Returns a connection after some events, and the list that gets its later changes."""
+    changes: list[Change] = []
+    connection = SharedConnection("a", changes.append)
     for event in events:
         connection.on_event(event)
-    return connection
+    changes.clear()
+    return connection, changes
 
 
 def test_the_way_of_a_seeding_learner():
-    connection = reach(Event.SEED_GRANTED)
+    connection, _ = reach(Event.SEED_GRANTED)
     assert connection.state is State.SEEDING
     connection.on_event(Event.SEEDED)
     connection.on_event(Event.SYNCED)
@@ -132,21 +136,25 @@ def test_the_way_of_a_seeding_learner():
 
 
 def test_a_learner_keeps_training_when_the_connection_is_lost():
-    connection = reach(Event.JOINED, Event.SYNCED)
-    connection.up()
-    assert connection.on_event(Event.LOST) is None
-    change = connection.down(Reason.UNAVAILABLE, "refused")
-    assert change is not None
-    assert (change.state, change.online) == (State.TRAINING, False)
-    assert connection.down(Reason.UNAVAILABLE, "refused again") is None, "said once"
-    assert connection.down(Reason.STARTING, "soon") is not None, "another reason is news"
-    assert connection.up() is not None
-    assert connection.up() is None
+    connection, changes = reach(Event.JOINED, Event.SYNCED)
+    connection.on_connected()
+    connection.on_event(Event.LOST)
+    connection.on_disconnected(DilocoError(Reason.UNAVAILABLE, "refused"))
+    connection.on_disconnected(DilocoError(Reason.UNAVAILABLE, "refused again"))  # said once
+    connection.on_disconnected(DilocoError(Reason.STARTING, "soon"))  # another reason is news
+    connection.on_connected()
+    connection.on_connected()
+    assert changes == [
+        Change(State.TRAINING, True, "", ""),
+        Change(State.TRAINING, False, "UNAVAILABLE", "refused"),
+        Change(State.TRAINING, False, "STARTING", "soon"),
+        Change(State.TRAINING, True, "", ""),
+    ]
 
 
 @pytest.mark.parametrize("events", [(), (Event.JOINED,), (Event.SEED_GRANTED,)])
 def test_a_learner_that_does_not_train_yet_joins_anew_when_the_connection_is_lost(events):
-    connection = reach(*events)
+    connection, _ = reach(*events)
     connection.on_event(Event.LOST)
     assert connection.state is State.JOINING
 
@@ -158,16 +166,18 @@ def test_an_end_is_an_end(state):
 
 @given(st.lists(st.sampled_from(list(Event)), max_size=30))
 def test_transitions_follow_the_table_and_report_exactly_the_changes(events):
-    connection = Connection()
+    connection, changes = reach()
     for event in events:
         before = connection.state
-        change = connection.on_event(event)
-        assert (change is not None) == (connection.state is not before)
+        changes.clear()
+        connection.on_event(event)
+        assert len(changes) == (connection.state is not before)
         assert connection.state is TRANSITIONS.get((before, event), before)
 
 
 def test_a_wait_is_reported_once_per_reason():
-    connection = reach(Event.JOINED)
-    assert connection.waits("first_parameters", "waiting") is not None
-    assert connection.waits("first_parameters", "waiting") is None
+    connection, changes = reach(Event.JOINED)
+    connection.record_wait("first_parameters", "waiting")
+    connection.record_wait("first_parameters", "waiting")
+    assert len(changes) == 1
     assert connection.reason == "first_parameters"

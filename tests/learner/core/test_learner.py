@@ -9,7 +9,6 @@ from decoupled_diloco.values.counts import MAX_COUNT, MOST_STEPS
 from decoupled_diloco.values.versions import Version
 from learner_client.core.counters import Counters, Totals
 from learner_client.core.learner_core import (
-    AnswerDecline,
     AnswerPush,
     DueFragments,
     LearnerCore,
@@ -205,7 +204,7 @@ def test_a_pull_that_cannot_be_met_is_declined(request_, reason):
     core = make_core()
     core.count(1)
     copy(core, 1)
-    assert core.pull(request_) == AnswerDecline(pull=request_, reason=reason)
+    assert core.pull(request_) == reason
 
 
 def test_an_update_makes_the_copy_before_it_useless():
@@ -214,7 +213,7 @@ def test_an_update_makes_the_copy_before_it_useless():
     copy(core, 1)
     core.count(1)
     core.applied(1, version(1))
-    assert core.pull(pull(1)) == AnswerDecline(pull=pull(1), reason=Reason.NOT_READY)
+    assert core.pull(pull(1)) == Reason.NOT_READY
     assert 1 not in core.to_copy(), "nothing was trained since"
     core.count(1)
     copy(core, 1)
@@ -236,7 +235,7 @@ def test_accepted_steps_are_not_counted_again():
     assert answer.stamp is later
     assert answer.counters == Totals(num_steps=1, num_tokens=20)
     core.accepted(later)
-    assert core.pull(pull(1)) == AnswerDecline(pull=pull(1), reason=Reason.NOT_READY)
+    assert core.pull(pull(1)) == Reason.NOT_READY
 
 
 def test_an_acceptance_that_comes_after_the_update_changes_nothing():

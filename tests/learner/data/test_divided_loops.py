@@ -16,7 +16,7 @@ from learner_client import Learner
 from learner_client.data import walker as walking
 from learner_client.data.walker import Walker
 from learner_client.integrations.loading import FleetBatchSampler
-from learner_client.services.gradients import Gradients
+from learner_client.services.passes import Gradients
 from tests.support.learner.learner_kit import make_settings
 from tests.support.synchronizer.fake_learner import serving
 

@@ -17,13 +17,12 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.telemetry.metrics import BUILD_INFO, Kind
-from learner_client import Learner, serve_metrics
+from learner_client import DilocoError, Learner, serve_metrics
 from learner_client.config.settings import LearnerSettings
 from learner_client.data.leased_data import LeasedData
 from learner_client.monitoring.metrics import TABLE, LearnerCollector
 from learner_client.monitoring.overhead import OverheadMeter
 from learner_client.state.exchange import Exchange
-from learner_client.state.totals import OfflineTime
 from learner_client.train.corpus import write_corpus
 from learner_client.train.loop import train
 from learner_client.train.settings import TrainSettings
@@ -62,7 +61,7 @@ def test_names_follow_the_rules_and_belong_to_learners_alone():
 
 
 def test_a_learner_that_has_not_joined_is_scraped_too():
-    collector = LearnerCollector(NAME, Exchange(NAME), OverheadMeter())
+    collector = LearnerCollector(Exchange(NAME), OverheadMeter())
     with serve_metrics("127.0.0.1:0", collector) as port:
         scrape = Scrape(port)
     assert scrape("state", state="joining") == 1
@@ -131,7 +130,7 @@ def test_time_without_the_synchronizer_is_counted_and_ends_with_it():
 
 
 def test_nothing_is_served_unless_an_address_is_given():
-    with serve_metrics(None, LearnerCollector(NAME, Exchange(NAME), OverheadMeter())) as port:
+    with serve_metrics(None, LearnerCollector(Exchange(NAME), OverheadMeter())) as port:
         assert port is None
     assert LearnerSettings().metrics_address is None
 
@@ -141,7 +140,7 @@ def test_a_wait_for_data_is_counted_while_it_lasts():
     stop = threading.Event()
     data.begin(make_settings(data_mode="leases", data_length=20, data_lease_length=4))
     collector = LearnerCollector(
-        NAME, Exchange(NAME), OverheadMeter(), data_wait_s=lambda: data.status.wait_s
+        Exchange(NAME), OverheadMeter(), data_wait_s=lambda: data.status.wait_s
     )
     thread = threading.Thread(target=lambda: data.batch(1, give_up=stop.is_set))
     with serve_metrics("127.0.0.1:0", collector) as port:
@@ -159,23 +158,24 @@ def test_a_wait_for_data_is_counted_while_it_lasts():
         assert Scrape(port)("sync_wait_seconds_total", reason="data") >= seen[-1]
 
 
-def test_offline_time_never_decreases_under_concurrent_reads(request):
+def test_offline_time_never_decreases_under_concurrent_reads(request, caplog):
     before = sys.getswitchinterval()
     request.addfinalizer(lambda: sys.setswitchinterval(before))
     sys.setswitchinterval(1e-6)
-    offline, stop = OfflineTime(), threading.Event()
+    caplog.set_level(logging.ERROR, "learner_client")
+    connection, stop = Exchange(NAME).connection, threading.Event()
 
     def tell():
         while not stop.is_set():
-            offline.update(online=True)
-            offline.update(online=False)
+            connection.on_connected()
+            connection.on_disconnected(DilocoError(Reason.UNAVAILABLE, "refused"))
 
     thread = threading.Thread(target=tell)
     thread.start()
     highest = 0.0
     try:
         for _ in range(200_000):
-            seconds = offline.seconds
+            seconds = connection.offline_s
             assert seconds >= highest
             highest = seconds
     finally:
@@ -191,7 +191,7 @@ def test_an_invalid_address_is_refused_before_anything_starts(address):
 
 
 def test_metrics_beyond_loopback_require_insecure():
-    collector = LearnerCollector(NAME, Exchange(NAME), OverheadMeter())
+    collector = LearnerCollector(Exchange(NAME), OverheadMeter())
     with pytest.raises(UsageError, match="--insecure"), serve_metrics("0.0.0.0:0", collector):
         pass
     with serve_metrics("0.0.0.0:0", collector, insecure=True) as port:
@@ -199,7 +199,7 @@ def test_metrics_beyond_loopback_require_insecure():
 
 
 def test_a_port_in_use_is_refused_with_a_remedy():
-    collector = LearnerCollector(NAME, Exchange(NAME), OverheadMeter())
+    collector = LearnerCollector(Exchange(NAME), OverheadMeter())
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         taken.listen()
@@ -213,7 +213,7 @@ def test_a_port_in_use_is_refused_with_a_remedy():
 
 
 def test_idle_connections_use_few_threads_and_are_evicted():
-    collector = LearnerCollector(NAME, Exchange(NAME), OverheadMeter())
+    collector = LearnerCollector(Exchange(NAME), OverheadMeter())
     num_before = threading.active_count()
     with contextlib.ExitStack() as stack:
         port = stack.enter_context(serve_metrics("127.0.0.1:0", collector))
@@ -230,7 +230,7 @@ def test_idle_connections_use_few_threads_and_are_evicted():
 
 
 def test_a_reconnecting_client_does_not_block_scrapes():
-    collector = LearnerCollector(NAME, Exchange(NAME), OverheadMeter())
+    collector = LearnerCollector(Exchange(NAME), OverheadMeter())
     over = threading.Event()
 
     def hold(port):
@@ -260,7 +260,7 @@ def test_a_reconnecting_client_does_not_block_scrapes():
 
 @pytest.mark.parametrize("host", ["metrics.example", "localhost.example:80", ""])
 def test_a_name_from_elsewhere_that_leads_here_is_refused(host):
-    collector = LearnerCollector(NAME, Exchange(NAME), OverheadMeter())
+    collector = LearnerCollector(Exchange(NAME), OverheadMeter())
     with serve_metrics("127.0.0.1:0", collector) as port:
         request = urllib.request.Request(f"http://127.0.0.1:{port}/metrics", headers={"Host": host})
         with pytest.raises(urllib.error.HTTPError) as caught:
@@ -271,7 +271,7 @@ def test_a_name_from_elsewhere_that_leads_here_is_refused(host):
 
 
 def test_another_account_scrapes_only_with_insecure():
-    collector = LearnerCollector(NAME, Exchange(NAME), OverheadMeter())
+    collector = LearnerCollector(Exchange(NAME), OverheadMeter())
     with as_another_account():
         with serve_metrics("127.0.0.1:0", collector, insecure=True) as port:
             Scrape(port)
@@ -285,7 +285,7 @@ def test_another_account_scrapes_only_with_insecure():
 
 def test_a_silent_connection_is_closed(monkeypatch):
     monkeypatch.setattr("learner_client.monitoring.metrics._Handler.timeout", 0.05)
-    collector = LearnerCollector(NAME, Exchange(NAME), OverheadMeter())
+    collector = LearnerCollector(Exchange(NAME), OverheadMeter())
     with (
         serve_metrics("127.0.0.1:0", collector) as port,
         socket.create_connection(("127.0.0.1", port), 20) as silent,
@@ -294,7 +294,7 @@ def test_a_silent_connection_is_closed(monkeypatch):
 
 
 def test_bad_requests_print_nothing_to_the_terminal(capfd):
-    collector = LearnerCollector(NAME, Exchange(NAME), OverheadMeter())
+    collector = LearnerCollector(Exchange(NAME), OverheadMeter())
     with serve_metrics("[::1]:0" if socket.has_ipv6 else "127.0.0.1:0", collector) as port:
         host = "::1" if socket.has_ipv6 else "127.0.0.1"
         for said in (b"\x16\x03\x01\r\n\r\n", b"POST / HTTP/1.1\r\n\r\n", b"GET " + b"x" * 99_999):

@@ -10,10 +10,9 @@ import pytest
 import torch
 from torch import nn
 
-from learner_client.core.openings import OPENING_STEPS
 from learner_client.model.devices import LateCopy
 from learner_client.services import fingerprints
-from learner_client.services.fingerprints import SameBatches
+from learner_client.services.fingerprints import OPENING_STEPS, SameBatches
 from tests.support.learner.bare_script import bare_script
 
 
@@ -61,7 +60,7 @@ def opening_of(batches, call=lambda model, x: model(x)):
     for batch in batches:
         call(model, batch)
         opening = end_step(probe).opening
-    probe.on_leave()
+    probe.stop()
     return opening
 
 
@@ -168,17 +167,19 @@ def test_the_rate_is_the_highest_that_can_be_read_on_the_host_unless_one_is_reco
 
 _COMPILES_LATE = """
 import sys, torch
-from learner_client.services.fingerprints import BatchFingerprints
-model, fingerprints = torch.nn.Linear(2, 2), BatchFingerprints()
-fingerprints.start(model)
+from learner_client.services.fingerprints import SameBatches
+from tests.support.learner.bare_script import bare_script
+model = torch.nn.Linear(2, 2)
+fingerprints = SameBatches(bare_script(model))
+fingerprints.on_join()
 for step in range(6):
     if step == 3:
         assert "torch._dynamo" not in sys.modules
         model = torch.compile(model, backend="eager", fullgraph=True)
         assert sys.getprofile() is None
     model(torch.rand(2))
-    known = list(fingerprints.after_step())
-    fingerprints.look_ahead()
+    known = list(fingerprints._end_step())
+    fingerprints.after_step()
 assert known
 assert torch._dynamo.utils.counters["stats"]["unique_graphs"] == 1
 """

@@ -10,7 +10,7 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Strategy, TensorSpec, build_layout
 from decoupled_diloco.telemetry import logs
 from decoupled_diloco.values.versions import Incarnation, Version
-from learner_client.core.learner_core import AnswerDecline, LearnerCore, PullRequest
+from learner_client.core.learner_core import LearnerCore, PullRequest
 from learner_client.model.handles import PushWork
 from learner_client.state.exchange import Exchange
 from learner_client.state.grants import Grant, Update
@@ -69,7 +69,7 @@ def step(exchange: Exchange, value: float) -> None:
         exchange.offer_copy(capture)
 
 
-def push(exchange: Exchange, global_step: int, term: int = 1) -> PushWork | AnswerDecline:
+def push(exchange: Exchange, global_step: int, term: int = 1) -> PushWork | Reason:
     """Takes a step, and answers a round's pull."""
     fragment = global_step % 4
     exchange.on_schedule(global_step - 1, (fragment,))
@@ -102,7 +102,7 @@ def test_the_copies_of_an_earlier_term_count_against_the_bound_on_memory():
     exchange = make_exchange(recipe="fast")
     assert all(isinstance(push(exchange, x), PushWork) for x in (1, 2, 3))
     rejoin(exchange, 2, 3)
-    assert push(exchange, 4, term=2).reason is Reason.OUT_OF_MEMORY_BUDGET
+    assert push(exchange, 4, term=2) is Reason.OUT_OF_MEMORY_BUDGET
 
 
 def test_a_copy_that_is_being_read_is_never_written():
@@ -153,7 +153,7 @@ def test_the_base_is_the_applied_copy_and_is_stable_during_a_push():
     step(exchange, 2.0)
     assert work.base.tolist() == [1.0] * 4
     assert exchange.bases[1].tolist() == [50.0] * 4
-    assert isinstance(exchange.answer_pull(pull(1)), AnswerDecline)
+    assert exchange.answer_pull(pull(1)) is Reason.NOT_READY
 
 
 def test_an_applied_version_is_not_written_again():

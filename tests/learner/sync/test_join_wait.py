@@ -2,7 +2,6 @@
 
 import asyncio
 import itertools
-import random
 from concurrent.futures import Future
 from types import SimpleNamespace
 
@@ -64,13 +63,13 @@ def test_join_outlasts_its_timeout_only_while_the_seed_of_another_advances(num_a
                 has_layout=True,
                 layout=layout,
             ),
-            identity=SimpleNamespace(learner_id="a"),
+            name="a",
+            search=LeaderSearch("127.0.0.1:1", name="a"),
             runtime=SimpleNamespace(has_time=True, clock=clock, sleep=asyncio.sleep),
             transport=SimpleNamespace(get_seed_progress=get_seed_progress),
             routes=SimpleNamespace(num_chunks=0),
         )
-        search = LeaderSearch("", name="a", transport=lambda: link.transport)
-        task, began = asyncio.create_task(join_wait.follow(link, search)), clock()
+        task, began = asyncio.create_task(join_wait.follow(link)), clock()
         with pytest.raises(TimeoutError):
             await join_wait.await_for(synced, meter, 10.0)
         assert 10.0 <= clock() - began - 2.0 * num_advances <= 12.0
@@ -102,9 +101,7 @@ def test_wait_for_settings_outlasts_its_timeout_only_while_a_load_advances(
             "learner_client.transport.leaders.GrpcTransport", lambda *_, **__: calls
         )
         with pytest.raises(DilocoError, match="loading"):
-            await run_info._wait(
-                LeaderSearch("127.0.0.1:1", name="settings"), 10.0, random.Random()
-            )
+            await run_info._wait(LeaderSearch("127.0.0.1:1", name="settings"), 10.0)
         assert 10.0 <= clock() - began - last_advance_s <= 12.0
 
     run_in_virtual_time(main())

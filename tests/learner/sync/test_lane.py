@@ -19,7 +19,7 @@ pytestmark = pytest.mark.asyncio
 
 STATE = {"moment": torch.arange(60.0)}
 RUNTIME = scripted_runtime(0)
-LINK = SimpleNamespace(runtime=RUNTIME, routes=None, identity=SimpleNamespace(learner_id="a"))
+LINK = SimpleNamespace(runtime=RUNTIME, routes=None, name="a")
 GRANT = SimpleNamespace(incarnation=Incarnation(1, 1))
 
 

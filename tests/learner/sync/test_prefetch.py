@@ -56,7 +56,7 @@ async def test_closing_the_stream_cancels_the_fetch_in_flight():
     async with aclosing(fetches.read_ahead(announce(0, 1, 2))) as stream:
         await anext(stream)
         await settle()
-        assert len(asyncio.all_tasks() - before) == 2
+        assert len(asyncio.all_tasks() - before) == 1, "the fetch of the next update"
     assert asyncio.all_tasks() == before
 
 

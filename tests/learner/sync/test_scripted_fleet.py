@@ -44,7 +44,8 @@ class Trainee:
         self.learner = Learner(
             self.model,
             learner_id=f"learner-{index}",
-            _transport=lambda: InMemoryTransport(service),
+            address="127.0.0.1:1",
+            _connect=lambda _: InMemoryTransport(service),
             _runtime=scripted_runtime(index),
         )
 

@@ -12,7 +12,6 @@ from benchmarks.harness.polling import until
 from learner_client import DilocoError, Learner, Reason, wait_for_settings
 from learner_client.core.connection import Event
 from learner_client.state.connection import SharedConnection
-from learner_client.state.totals import OfflineTime
 from learner_client.transport.tasks import cancel
 from tests.support.learner.learner_kit import NAME, local_vector, make_model, train
 from tests.support.learner.served_synchronizer import served
@@ -136,7 +135,7 @@ def test_adopt_published_gets_the_final_model_or_warns(
 @pytest.mark.parametrize("notices_first", [True, False])
 def test_a_reserve_that_runs_out_in_an_outage_is_warned_of_once(caplog, notices_first):
     """A frozen leader breaks no connection, so the reserve may run out before the timeout."""
-    connection = SharedConnection("a", OfflineTime(), None)
+    connection = SharedConnection("a")
     connection.on_joined(is_seeding=False)
     timeout = DilocoError(Reason.UNAVAILABLE, "no answer")
     if notices_first:

@@ -74,7 +74,7 @@ class Rig:
             return open_channel(link.address, purpose, security)
 
         self.transport = GrpcTransport(fleet.address, opener=opener, connections=connections)
-        self.search = LeaderSearch("", name="observer", transport=lambda: self.transport)
+        self.search = LeaderSearch(fleet.address, name="observer", connect=lambda _: self.transport)
         self.observer = Observer(self.search, fleet.layout, fleet.settings)
 
     def carried(self, way):

@@ -83,7 +83,8 @@ class Bench:
         toy = self.toys.setdefault(name, Toy())
         self.learners[name] = learner = Learner(
             toy.model, learner_id=name,
-            _transport=lambda: InMemoryTransport(self.service, self.admin),
+            address="127.0.0.1:1",
+            _connect=lambda _: InMemoryTransport(self.service, self.admin),
             _runtime=scripted_runtime(seed), **options,
         )  # fmt: skip
         if saved:

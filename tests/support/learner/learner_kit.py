@@ -41,7 +41,8 @@ def make_settings(**changes) -> RunSettings:
 def make_learner(service, model, **changes) -> Learner:
     defaults = {
         "learner_id": NAME,
-        "_transport": lambda: InMemoryTransport(service, service),
+        "address": "127.0.0.1:1",
+        "_connect": lambda _: InMemoryTransport(service, service),
         "_runtime": scripted_runtime(1),
         "join_timeout_s": 20.0,
     }

@@ -58,7 +58,7 @@ class CallContext(MemoryContext):
 
 
 class InMemoryTransport:
-    """Calls servicer objects as if over a network; see ``Transport``.
+    """Calls servicer objects as if over a network; see ``GrpcTransport``.
 
     Messages are handed over, not copied: neither side may change one after sending it.
 
@@ -73,66 +73,66 @@ class InMemoryTransport:
         self._handlers: set[asyncio.Task[Any]] = set()
 
     async def get_run(self, request: admin_pb2.GetRunRequest) -> admin_pb2.GetRunResponse:
-        """See ``Transport``."""
+        """See ``GrpcTransport``."""
         if self._admin is None:
             raise DilocoError(Reason.UNIMPLEMENTED, "this transport has no admin service")
         admin = self._admin
         return await self._unary(lambda context: admin.GetRun(request, context))
 
     async def join(self, request: pb.JoinRequest) -> pb.JoinResponse:
-        """See ``Transport``."""
+        """See ``GrpcTransport``."""
         return await self._unary(lambda context: self._service.Join(request, context))
 
     def report(
         self, requests: AsyncIterator[pb.ReportRequest]
     ) -> AsyncGenerator[pb.ReportResponse]:
-        """See ``Transport``."""
+        """See ``GrpcTransport``."""
         return self._stream(lambda context: self._service.Report(requests, context), requests)
 
     async def push(self, requests: AsyncIterator[pb.PushRequest]) -> pb.PushResponse:
-        """See ``Transport``."""
+        """See ``GrpcTransport``."""
         return await self._unary(lambda context: self._service.Push(requests, context), requests)
 
     def watch(self, request: pb.WatchRequest) -> AsyncGenerator[pb.WatchResponse]:
-        """See ``Transport``."""
+        """See ``GrpcTransport``."""
         return self._stream(lambda context: self._service.Watch(request, context))
 
     def fetch_range(self, request: pb.FetchRangeRequest) -> AsyncGenerator[pb.WatchResponse]:
-        """See ``Transport``."""
+        """See ``GrpcTransport``."""
         return self._stream(lambda context: self._service.FetchRange(request, context))
 
     async def offer_stripes(self, request: pb.OfferStripesRequest) -> pb.OfferStripesResponse:
-        """See ``Transport``."""
+        """See ``GrpcTransport``."""
         return await self._unary(lambda context: self._service.OfferStripes(request, context))
 
     async def lend_cut(self, request: pb.LendCutRequest) -> pb.LendCutResponse:
-        """See ``Transport``."""
+        """See ``GrpcTransport``."""
         return await self._unary(lambda context: self._service.LendCut(request, context))
 
     async def get_seed_progress(
         self, request: pb.GetSeedProgressRequest
     ) -> pb.GetSeedProgressResponse:
-        """See ``Transport``."""
+        """See ``GrpcTransport``."""
         return await self._unary(lambda context: self._service.GetSeedProgress(request, context))
 
     async def lease_data(self, request: pb.LeaseDataRequest) -> pb.LeaseDataResponse:
-        """See ``Transport``."""
+        """See ``GrpcTransport``."""
         return await self._unary(lambda context: self._service.LeaseData(request, context))
 
     def recover(
         self, requests: AsyncIterator[pb.RecoverRequest]
     ) -> AsyncGenerator[pb.RecoverResponse]:
-        """See ``Transport``."""
+        """See ``GrpcTransport``."""
         return self._stream(lambda context: self._service.Recover(requests, context), requests)
 
     async def leave(self, request: pb.LeaveRequest) -> pb.LeaveResponse:
-        """See ``Transport``."""
+        """See ``GrpcTransport``."""
         return await self._unary(lambda context: self._service.Leave(request, context))
 
     async def offer_buffers(
         self, requests: AsyncIterator[buffers_pb2.OfferBuffersRequest]
     ) -> buffers_pb2.OfferBuffersResponse:
-        """See ``Transport``."""
+        """See ``GrpcTransport``."""
         return await self._unary(
             lambda context: self._service.OfferBuffers(requests, context), requests
         )
@@ -140,11 +140,11 @@ class InMemoryTransport:
     def fetch_buffers(
         self, request: buffers_pb2.FetchBuffersRequest
     ) -> AsyncGenerator[buffers_pb2.FetchBuffersResponse]:
-        """See ``Transport``."""
+        """See ``GrpcTransport``."""
         return self._stream(lambda context: self._service.FetchBuffers(request, context))
 
     async def aclose(self) -> None:
-        """See ``Transport``."""
+        """See ``GrpcTransport``."""
         for handler in list(self._handlers):
             handler.cancel()
         await asyncio.gather(*self._handlers, return_exceptions=True)

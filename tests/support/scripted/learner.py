@@ -149,7 +149,8 @@ class ScriptedLearner(Process):
             learner_id=self.learner_id,
             run_id=spec.settings.run_id,
             journal=journal,
-            _transport=lambda: self.line,
+            address="127.0.0.1:1",
+            _connect=lambda _: self.line,
             # Timers are virtual: heartbeats, back-off and time-outs run as in production.
             _runtime=Runtime(
                 sleep=asyncio.sleep,

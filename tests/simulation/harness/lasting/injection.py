@@ -9,6 +9,7 @@ from typing import Final
 from decoupled_diloco.settings import RunSettings
 from learner_client.transport import run_info
 from learner_client.transport.leaders import LeaderSearch
+from learner_client.transport.runtime import Runtime
 from synchronizer_server.core.health.writes import describe_hang
 from synchronizer_server.leader.status import leader_write_limit_s
 from synchronizer_server.stats.timings import INTERVAL_S
@@ -156,8 +157,9 @@ def _start_with_settings(learner: SimulatedLearner) -> None:
             name="settings",
             learner_id=learner.learner_id,
             connect=lambda address: _Transport(learner, address),
+            runtime=Runtime(rng=environment.rng),
         )
-        await run_info._wait(search, None, environment.rng)
+        await run_info._wait(search, None)
         await train()
 
     learner.kill()
