@@ -528,6 +528,16 @@ class UsageError(DilocoError, ValueError):
     """The user's mistake: settings, data, files or arguments that cannot be right."""
 
 
+def invalid(message: str, **details: object) -> UsageError:
+    """Returns the error for a setting, an argument or a file with an invalid value."""
+    return UsageError(Reason.CONFIG_INVALID, message, **details)
+
+
+def conflict(message: str, **details: object) -> UsageError:
+    """Returns the error for valid values that contradict each other."""
+    return UsageError(Reason.CONFIG_CONFLICT, message, **details)
+
+
 def reason_of(code: str) -> Reason:
     """Returns the reason for a code from another process, or ``INTERNAL`` if it is unknown."""
     try:

@@ -15,7 +15,7 @@ import signal
 import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import asdict, dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from fnmatch import fnmatchcase
 from pathlib import Path
@@ -23,7 +23,7 @@ from typing import Any, Final
 
 import msgspec
 
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import invalid
 
 VARIABLE: Final = "DILOCO_FAULTS"
 """Environment variable that holds the fault script. It is not a setting and is unset by default."""
@@ -146,17 +146,14 @@ class Faults:
         try:
             return msgspec.convert(json.loads(text), cls, dec_hook=lambda _, path: Path(path))
         except (msgspec.ValidationError, ValueError, RecursionError) as error:
-            raise UsageError(
-                Reason.CONFIG_INVALID,
-                f"{VARIABLE} is not a valid fault script ({error}); unset it outside tests",
+            raise invalid(
+                f"{VARIABLE} is not a valid fault script ({error}); unset it outside tests"
             ) from error
 
     def to_text(self) -> str:
         """The value of the variable for this process."""
-        faults = [asdict(fault) for fault in self.faults]
-        folders = {"clock": self.clock, "disks": self.disks}
-        values = {"log": self.log, "process": self.process, "faults": faults, **folders}
-        return json.dumps(values, default=str)
+        names = ("log", "process", "faults", "clock", "disks")
+        return msgspec.json.encode({x: getattr(self, x) for x in names}, enc_hook=str).decode()
 
     @property
     def offset_s(self) -> float:
@@ -211,9 +208,7 @@ class Faults:
 
 def for_process(text: str, process: str) -> str:
     """Returns the value of the variable for the named process."""
-    faults = Faults.parse(text)
-    faults.process = process
-    return faults.to_text()
+    return replace(Faults.parse(text), process=process).to_text()
 
 
 _faults: Faults | None = None

@@ -12,7 +12,7 @@ import click
 from decoupled_diloco.config.flags import ADDRESSES, CONTEXT_SETTINGS, SECONDS
 from decoupled_diloco.config.loading import cli_errors
 from decoupled_diloco.config.text_files import read_text
-from decoupled_diloco.errors import EXIT_OK, DilocoError, Reason, UsageError
+from decoupled_diloco.errors import EXIT_OK, DilocoError, Reason, conflict
 from decoupled_diloco.telemetry.segments import end_of, read_range
 
 _TAIL_BYTES: Final = 65536
@@ -47,14 +47,19 @@ def writing(
 ) -> int:
     """Check that a process writes metrics under RUN_DIR, as a learner does at every step."""
     if (name is None) == (name_file is None):
-        raise UsageError(Reason.CONFIG_CONFLICT, "give exactly one of --name and --name-file")
+        raise conflict("give exactly one of --name and --name-file")
     if name_file is not None:
         try:
             name = read_text(name_file).strip()
         except ValueError as error:
             raise _unhealthy(f"{name_file} cannot be read yet ({error})") from error
     journal = run_dir / "metrics" / f"{name}.jsonl"
-    check_writing(journal, max_age_s=max_age, now=time.time())
+    try:
+        age_s = time.time() - journal.stat().st_mtime
+    except OSError as error:
+        raise _unhealthy(f"{journal} cannot be read yet ({error.strerror})") from error
+    if max_age and age_s > max_age:
+        raise _unhealthy(f"{journal} was written {age_s:.0f} s ago, the limit is {max_age:.0f} s")
     if stepped and name != "evaluator":
         _check_stepped(journal)
     return EXIT_OK
@@ -68,17 +73,13 @@ def check_serving(address: str, *, timeout_s: float) -> None:
         DilocoError: UNAVAILABLE on a timeout or any status other than ``SERVING``.
     """
     import grpc
-    from grpc_health.v1 import health_pb2
+    from grpc_health.v1 import health_pb2, health_pb2_grpc
 
     from decoupled_diloco.rpc.channel import channel_options, parse_address
 
     target = parse_address(address)
     with grpc.insecure_channel(str(target), options=channel_options(target, "health")) as channel:
-        check = channel.unary_unary(
-            "/grpc.health.v1.Health/Check",
-            request_serializer=health_pb2.HealthCheckRequest.SerializeToString,
-            response_deserializer=health_pb2.HealthCheckResponse.FromString,
-        )
+        check = health_pb2_grpc.HealthStub(channel).Check  # type: ignore[attr-defined]
         try:
             answer = check(health_pb2.HealthCheckRequest(), timeout=timeout_s)
         except grpc.RpcError as error:
@@ -86,20 +87,6 @@ def check_serving(address: str, *, timeout_s: float) -> None:
     if answer.status != health_pb2.HealthCheckResponse.SERVING:
         status = health_pb2.HealthCheckResponse.ServingStatus.Name(answer.status)
         raise _unhealthy(f"{target} answers {status}")
-
-
-def check_writing(path: Path, *, max_age_s: float, now: float) -> None:
-    """Checks that a file was written within ``max_age_s`` of a Unix time; 0 accepts any age.
-
-    Raises:
-        DilocoError: UNAVAILABLE where it is missing or too old.
-    """
-    try:
-        age_s = now - path.stat().st_mtime
-    except OSError as error:
-        raise _unhealthy(f"{path} cannot be read yet ({error.strerror})") from error
-    if max_age_s and age_s > max_age_s:
-        raise _unhealthy(f"{path} was written {age_s:.0f} s ago, the limit is {max_age_s:.0f} s")
 
 
 def _check_stepped(journal: Path) -> None:

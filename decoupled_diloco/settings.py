@@ -14,7 +14,7 @@ from decoupled_diloco.config.fields import (
     settings_of,
 )
 from decoupled_diloco.config.spellings import TOKENS
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import Reason, UsageError, conflict, invalid
 from decoupled_diloco.layout.parts import AUTO, Strategy
 from decoupled_diloco.outer_registry import load_optimizer
 from decoupled_diloco.recipes import AUTO_RECIPE, CLASSIC, RECIPES, WIDE_OPTIMIZERS
@@ -327,41 +327,35 @@ class RunSettings:
     def __post_init__(self) -> None:
         check_limits(self)
         if not self.run_id or any(c in self.run_id for c in "/\\{}: \t\n"):
-            raise UsageError(
-                Reason.CONFIG_INVALID,
-                f"run_id is {self.run_id!r}; give a name without spaces, slashes, colons or braces",
+            raise invalid(
+                f"run_id is {self.run_id!r}; give a name without spaces, slashes, colons or braces"
             )
         load_optimizer(self.outer_optimizer).check(self)
         if self.quorum > self.num_learners:
             raise quorum_above_learners(self.quorum, self.num_learners)
         if len(lengths := [name for name in LENGTHS if getattr(self, name)]) > 1:
-            raise UsageError(
-                Reason.CONFIG_CONFLICT,
-                f"{lengths[0]} and {lengths[1]} both set the run's length; give only one",
+            raise conflict(
+                f"{lengths[0]} and {lengths[1]} both set the run's length; give only one"
             )
         if self.num_fragments <= self.overlap:
-            raise UsageError(
-                Reason.CONFIG_CONFLICT,
+            raise conflict(
                 f"num_fragments is {self.num_fragments} but must be above overlap "
-                f"({self.overlap}): each round in flight needs its own fragment",
+                f"({self.overlap}): each round in flight needs its own fragment"
             )
         if self.heartbeat_timeout_s <= self.heartbeat_interval_s:
-            raise UsageError(
-                Reason.CONFIG_CONFLICT,
+            raise conflict(
                 f"heartbeat_timeout_s ({self.heartbeat_timeout_s}) must be above "
-                f"heartbeat_interval_s ({self.heartbeat_interval_s}); several times is usual",
+                f"heartbeat_interval_s ({self.heartbeat_interval_s}); several times is usual"
             )
         if self.error_feedback_decay < 1 and not self.error_feedback:
-            raise UsageError(
-                Reason.CONFIG_CONFLICT,
+            raise conflict(
                 f"error_feedback_decay is {self.error_feedback_decay}, but error_feedback is off; "
-                "turn it on or remove the decay",
+                "turn it on or remove the decay"
             )
         if self.push_timeout_s < self.push_floor_s:
-            raise UsageError(
-                Reason.CONFIG_CONFLICT,
+            raise conflict(
                 f"push_timeout_s ({self.push_timeout_s}) is below push_floor_s "
-                f"({self.push_floor_s}); raise the timeout or lower the floor",
+                f"({self.push_floor_s}); raise the timeout or lower the floor"
             )
 
     @staticmethod

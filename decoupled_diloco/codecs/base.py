@@ -14,7 +14,7 @@ import numpy as np
 
 from decoupled_diloco import kernels, memory
 from decoupled_diloco.codecs import zstd
-from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.errors import DilocoError, Reason, invalid
 from decoupled_diloco.kernels import Coded, Floats, Format, Kind, Sum, Vector
 from decoupled_diloco.settings import RunSettings
 
@@ -153,8 +153,7 @@ def get_codec(name: str) -> Codec:
     near = difflib.get_close_matches(plain, [*codec_names(), AUTO], n=1, cutoff=0.4)
     hint = f"did you mean {near[0]!r}? " if near else ""
     sizes = ", ".join(str(x) for x in BLOCK_SIZES if x != DEFAULT_BLOCK_SIZE)
-    raise UsageError(
-        Reason.CONFIG_INVALID,
+    raise invalid(
         f"unknown codec {name!r}: {hint}the codecs are {', '.join(codec_names())}; for blocks of "
         f"{sizes} instead of {DEFAULT_BLOCK_SIZE}, write int4/32 or int4/32+zstd",
         codec=name,

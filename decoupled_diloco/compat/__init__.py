@@ -1,1 +1,1 @@
-"""Conversions of the messages, settings and files of earlier releases that all sides share."""
+"""What all sides need to speak to the processes of the last release."""

@@ -8,7 +8,7 @@ import math
 import re
 import types
 import typing
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from enum import StrEnum
 from pathlib import Path
@@ -17,7 +17,7 @@ from typing import Any, Final, TypedDict, Unpack
 import click
 
 from decoupled_diloco.config import spellings
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import invalid
 from decoupled_diloco.values.urls import Url, is_url
 
 _DURATIONS: Final = re.compile(r"\w+_s|pace")
@@ -51,6 +51,8 @@ class _Traits(TypedDict, total=False):
     bounds: tuple[float, float]
     alias: str
     secret: bool
+    is_choice: bool
+    choices: tuple[str, ...]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -61,7 +63,7 @@ class Setting:
         name: the field's name, also the key in a file.
         kind: str, int, float, bool, Path or tuple (of strings).
         optional: True where None is allowed.
-        default: the default value, ``dataclasses.MISSING`` where the setting is required.
+        default: the value unless one is given. Every setting has one.
         help: the text for ``--help``.
         group: its section in ``--help``. ``diloco run`` has flags only for settings with one.
         bounds: the lowest and the highest value of a number.
@@ -139,7 +141,9 @@ def setting(
 
     Its flag, variable, key, checks, help, documentation and chart value follow from this.
     """
-    return _field(default, help=help_text, group=group, **traits)
+    return dataclasses.field(
+        default=default, metadata={"help": help_text, "group": group, **traits}
+    )
 
 
 def choice(
@@ -151,58 +155,52 @@ def choice(
     **traits: Unpack[_Traits],
 ) -> Any:  # noqa: ANN401
     """A `setting` whose values are keywords in lower case, such as ``int8`` or ``on-failure``."""
-    choices = tuple(map(str, of))
-    return _field(default, help=help_text, group=group, is_choice=True, choices=choices, **traits)
+    traits |= {"is_choice": True, "choices": tuple(map(str, of))}
+    return setting(default, help_text, group, **traits)
 
 
 def quantity(
     default: float, units: Mapping[str, float], help_text: str, **traits: Unpack[_Traits]
 ) -> Any:  # noqa: ANN401
     """A numeric `setting` that may be written with a unit, such as ``1y`` or ``2.4m``."""
-    return _field(default, help=help_text, units=units, **traits)
+    return dataclasses.field(
+        default=default, metadata={"help": help_text, "units": units, **traits}
+    )
 
 
 def same_as(cls: type, name: str, *, default: object = dataclasses.MISSING, note: str = "") -> Any:  # noqa: ANN401
     """Repeats a setting of another dataclass, with its own default or a note in its help."""
     [field] = [x for x in dataclasses.fields(cls) if x.name == name]
     metadata = {**field.metadata, "help": "; ".join(filter(None, (field.metadata["help"], note)))}
-    return _field(field.default if default is dataclasses.MISSING else default, **metadata)
-
-
-def _field(default: object, **metadata: object) -> object:
+    default = field.default if default is dataclasses.MISSING else default
     return dataclasses.field(default=default, metadata=metadata)
-
-
-def settings_of(cls: type) -> tuple[Setting, ...]:
-    """Returns the settings of a dataclass in field order, inherited fields last.
-
-    Args:
-        cls: a dataclass whose fields have the types listed under `Setting`.
-    """
-    return _settings_of(cls)
 
 
 @functools.cache  # Every instance of a class is checked against them.
 def _settings_of(cls: type) -> tuple[Setting, ...]:
     hints = typing.get_type_hints(cls)
-    found = []
     own = inspect.get_annotations(cls)
-    for field in sorted(dataclasses.fields(cls), key=lambda field: field.name not in own):
-        kind, optional = _kind_of(hints[field.name])
-        default = field.default
-        if field.default_factory is not dataclasses.MISSING:
-            default = field.default_factory()
-        found.append(
-            Setting(
-                name=field.name,
-                kind=kind,
-                optional=optional,
-                default=default,
-                allows_url=Url in typing.get_args(hints[field.name]),
-                **field.metadata,
-            )
-        )
-    return tuple(found)
+    fields = sorted(dataclasses.fields(cls), key=lambda field: field.name not in own)
+    return tuple(_describe(field, hints[field.name]) for field in fields)
+
+
+settings_of: Final[Callable[[type], tuple[Setting, ...]]] = _settings_of
+"""Returns the settings of a dataclass in field order, inherited fields last."""
+
+
+def _describe(field: dataclasses.Field[object], hint: Any) -> Setting:  # noqa: ANN401 - a type
+    members = set(typing.get_args(hint)) if isinstance(hint, types.UnionType) else {hint}
+    [kind] = members - {types.NoneType, Url}
+    assert kind in (str, int, float, bool, Path, tuple[str, ...]), f"{hint} suits no setting"
+    assert field.default is not dataclasses.MISSING, f"{field.name} needs a default"
+    return Setting(
+        name=field.name,
+        kind=typing.get_origin(kind) or kind,
+        optional=types.NoneType in members,
+        default=field.default,
+        allows_url=Url in members,
+        **field.metadata,
+    )
 
 
 def check_limits(settings: object) -> None:
@@ -214,52 +212,7 @@ def check_limits(settings: object) -> None:
         except TypeError:
             remedy = f"in Python, give a number that is {declared.limits}"
         if remedy:
-            raise UsageError(Reason.CONFIG_INVALID, f"{name} is {value!r}; {remedy}", setting=name)
-
-
-def _kind_of(hint: object) -> tuple[type, bool]:
-    """Splits a type hint into its plain kind and whether None is allowed."""
-    optional = False
-    if isinstance(hint, types.UnionType):
-        inner = [arg for arg in typing.get_args(hint) if arg not in (type(None), Url)]
-        optional = type(None) in typing.get_args(hint)
-        assert len(inner) == 1, f"a setting has one type, not {hint}"
-        hint = inner[0]
-    if typing.get_origin(hint) is tuple:
-        assert typing.get_args(hint) == (str, ...), (
-            f"only tuples of strings are settings, not {hint}"
-        )
-        return tuple, optional
-    assert hint in (str, int, float, bool, Path), f"no setting can have the type {hint}"
-    return typing.cast("type", hint), optional
-
-
-def _wrong(setting: Setting, value: object, where: str) -> UsageError:
-    shown = "***" if setting.secret else repr(value)
-    return UsageError(
-        Reason.CONFIG_INVALID,
-        f"{where}: {setting.name} is {shown}; expected {setting.expected}",
-        key=setting.name,
-    )
-
-
-def check_native(setting: Setting, value: object, where: str) -> object:
-    """Checks a value that a program wrote, and brings it to the field's type."""
-    kind = setting.kind
-    if kind is float and isinstance(value, int) and not isinstance(value, bool):
-        return float(value)
-    if kind is Path and setting.allows_url and is_url(value):
-        return Url(str(value))
-    if kind is Path and is_url(value):
-        raise _wrong(setting, value, where)
-    if kind is Path and isinstance(value, str | Path) and str(value):
-        return Path(value)
-    if kind is tuple and isinstance(value, list | tuple):
-        if all(isinstance(item, str) for item in value):
-            return tuple(value)
-    elif isinstance(value, kind) and isinstance(value, bool) == (kind is bool):
-        return value
-    raise _wrong(setting, value, where)
+            raise invalid(f"{name} is {value!r}; {remedy}", setting=name)
 
 
 def parse_value(setting: Setting, value: object, where: str) -> object:
@@ -267,31 +220,39 @@ def parse_value(setting: Setting, value: object, where: str) -> object:
     if setting.allows_url and is_url(value):
         return Url(str(value))  # Its own error says more, and does not repeat a password.
     try:
-        return check_native(setting, _respelled(setting, value), where)
-    except (ValueError, UsageError, click.BadParameter) as error:
-        raise _wrong(setting, value, where) from error
+        return _convert(setting, value)
+    except (ValueError, click.BadParameter) as error:
+        shown = "***" if setting.secret else repr(value)
+        message = f"{where}: {setting.name} is {shown}; expected {setting.expected}"
+        raise invalid(message, key=setting.name) from error
 
 
-def _respelled(setting: Setting, value: Any) -> object:  # noqa: ANN401 - any TOML value
+def _convert(setting: Setting, value: object) -> object:
     if setting.kind is bool:
         return click.BOOL(str(value))
     if setting.kind is int:
         return spellings.whole_number(value, setting.units)
     if setting.kind is float:
         return spellings.number(value, spellings.TIME if setting.is_duration else setting.units)
+    if setting.kind is Path:
+        if not (isinstance(value, str | Path) and str(value)) or is_url(value):
+            raise ValueError("it is no local path")
+        return Path(value).expanduser() if str(value).startswith("~/") else Path(value)
     items = value if isinstance(value, list | tuple) else [value]
     if setting.kind is tuple and setting.is_choice:
-        return [spellings.keyword(part) for item in items for part in str(item).split(",")]
+        return tuple(spellings.keyword(part) for item in items for part in str(item).split(","))
     if setting.kind is tuple and setting.name.endswith("_weights"):
-        return [str(x) if type(x) in (int, float) else x for x in items]
+        items = [str(x) if type(x) in (int, float) else x for x in items]
     if setting.kind is tuple:
-        return items
-    if setting.is_choice and isinstance(value, str):
-        return spellings.keyword(value)
-    if _ADDRESSES.fullmatch(setting.name) and all(isinstance(item, str) for item in items):
-        return spellings.addresses(",".join(items))
-    if setting.kind is Path and isinstance(value, str | Path) and str(value).startswith("~/"):
-        return Path(value).expanduser()
+        return tuple(map(_text, items))
+    if _ADDRESSES.fullmatch(setting.name):
+        return spellings.addresses(",".join(map(_text, items)))
+    return spellings.keyword(_text(value)) if setting.is_choice else _text(value)
+
+
+def _text(value: object) -> str:
+    if not isinstance(value, str):
+        raise ValueError("it is no string")  # noqa: TRY004 - the user's value, not a caller's
     return value
 
 
@@ -315,12 +276,8 @@ def toml_value(value: object) -> str:
     """Formats a number, string, boolean or tuple of strings as TOML."""
     if value is None:
         return '"none"'
-    if isinstance(value, bool):
-        return "true" if value else "false"
-    if isinstance(value, float):
-        return repr(value) if math.isfinite(value) else str(value)
-    if isinstance(value, int):
-        return str(value)
+    if isinstance(value, int | float):  # This includes booleans, NaN and infinity.
+        return str(value).lower()
     if isinstance(value, tuple):
         return f"[{', '.join(toml_value(item) for item in value)}]"
     return json.dumps(str(value), ensure_ascii=False).replace("\x7f", "\\u007f")

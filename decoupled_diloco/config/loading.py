@@ -8,7 +8,6 @@ the closest known name, so a typo is never silently ignored. The sections and va
 programs are passed over, so that one file or one environment can serve a whole fleet.
 """
 
-import dataclasses
 import difflib
 import errno
 import functools
@@ -35,7 +34,7 @@ from decoupled_diloco.config.fields import (
 from decoupled_diloco.config.flags import INTEGER, SECONDS, GroupedOption
 from decoupled_diloco.config.names import NAMES
 from decoupled_diloco.config.text_files import parse_toml, read_text
-from decoupled_diloco.errors import EXIT_USAGE, DilocoError, Reason, UsageError
+from decoupled_diloco.errors import EXIT_USAGE, DilocoError, Reason, UsageError, invalid
 from decoupled_diloco.fault_points import VARIABLE as FAULTS
 
 Origin = Literal["flag", "env", "file", "default"]
@@ -60,23 +59,22 @@ class Loaded[T]:
     Attributes:
         value: the settings.
         origins: source of each setting, by name.
-        section: section of the file that holds them; None for the top level.
+        section: section of the file that holds them.
     """
 
     value: T
     origins: Mapping[str, Origin]
-    section: str | None = None
+    section: str = ""
 
     def describe(self) -> list[str]:
         """One line per setting that is not the default: ``section.name = value  (origin)``."""
         lines = []
-        prefix = f"{self.section}." if self.section else ""
         for setting in settings_of(type(self.value)):
             origin = self.origins[setting.name]
             if origin != "default":
                 value = getattr(self.value, setting.name)
                 text = "***" if setting.secret else toml_value(value)
-                lines.append(f"{prefix}{setting.name} = {text}  ({origin})")
+                lines.append(f"{self.section}.{setting.name} = {text}  ({origin})")
         return lines
 
     def to_toml(self, *, without: Collection[str] = ()) -> str:
@@ -84,7 +82,7 @@ class Loaded[T]:
 
         Secrets, optional settings that are not set, and those in ``without`` are left out.
         """
-        lines = [f"[{self.section}]"] if self.section else []
+        lines = [f"[{self.section}]"]
         for setting in settings_of(type(self.value)):
             value = getattr(self.value, setting.name)
             if value is not None and not setting.secret and setting.name not in without:
@@ -98,7 +96,7 @@ def load_settings[T](
     flags: Mapping[str, object],
     environ: Mapping[str, str],
     file: Path | None = None,
-    section: str | None = None,
+    section: str = "",
     others: Mapping[str, type[Any]] = MappingProxyType({}),
     prefix: str = ENV_PREFIX,
     defaults: Mapping[str, object] = MappingProxyType({}),
@@ -111,15 +109,14 @@ def load_settings[T](
             names that are no settings of ``cls`` are left to the caller.
         environ: the environment, usually ``os.environ``.
         file: TOML file, or None.
-        section: table of the file that holds these settings; None for its top level.
+        section: table of the file that holds these settings.
         others: the file's other sections with their dataclasses, whose keys are checked too.
         prefix: prefix of the environment variables.
         defaults: values by name that replace the defaults of ``cls``.
 
     Raises:
         UsageError: CONFIG_UNKNOWN_KEY for an unknown key or variable (with the closest name);
-            CONFIG_INVALID for a wrong type, a missing required setting or an unreadable file; or
-            any error that ``cls`` raises.
+            CONFIG_INVALID for a wrong type or an unreadable file; or any error that ``cls`` raises.
     """
     in_file = read_section(file, section, cls, others) if file is not None else {}
     environ = given_variables(environ, prefix)
@@ -137,24 +134,15 @@ def load_settings[T](
             values[name] = parse_text(setting, environ[variable], f"variable {variable}")
         elif name in in_file:
             origins[name] = "file"
-            values[name] = parse_value(setting, in_file[name], f"{file}, {_key(section, name)}")
-        elif setting.default is dataclasses.MISSING:
-            raise UsageError(
-                Reason.CONFIG_INVALID,
-                f"{name} must be given: {setting.flag}, {variable} or {_key(section, name)} "
-                "in the configuration file",
-            )
+            values[name] = parse_value(setting, in_file[name], f"{file}, [{section}] {name}")
         else:
             origins[name] = "default"
             values[name] = defaults.get(name, setting.default)
     decided = {k: v for k, v in values.items() if origins[k] != "default" or k in defaults}
-    value = _construct(cls, values | _implied(cls, decided) | decided, origins, prefix)
+    # Some defaults follow from the given settings, if the class has a ``defaults_given``.
+    implied: dict[str, object] = getattr(cls, "defaults_given", lambda _: {})(decided)
+    value = _construct(cls, values | implied | decided, origins, prefix)
     return Loaded(value=value, origins=MappingProxyType(origins), section=section)
-
-
-def _implied(cls: type[Any], decided: Mapping[str, object]) -> dict[str, object]:
-    """Returns the defaults that follow from given settings, by an optional ``defaults_given``."""
-    return cls.defaults_given(decided) if hasattr(cls, "defaults_given") else {}
 
 
 def _construct[T](
@@ -183,7 +171,7 @@ def _construct[T](
 
 def read_section(
     file: Path,
-    section: str | None,
+    section: str,
     cls: type[Any],
     others: Mapping[str, type[Any]] = MappingProxyType({}),
 ) -> dict[str, object]:
@@ -196,26 +184,21 @@ def read_section(
     try:
         document = parse_toml(read_text(file))
     except ValueError as error:
-        raise UsageError(
-            Reason.CONFIG_INVALID, f"configuration file {file} cannot be read: {error}", path=file
-        ) from error
-    classes = dict(others) if section is None else {section: cls, **others}
+        raise invalid(f"configuration file {file} cannot be read: {error}", path=file) from error
+    classes = {section: cls, **others}
     names = {name: _names_of(x) for name, x in classes.items()}
     names |= {name: keys for name, keys in NAMES.items() if name not in names}
     tables = {key: x for key, x in document.items() if key in names and isinstance(x, dict)}
-    top = {key: value for key, value in document.items() if key not in tables}
-    if section is None:
-        refuse_unknown(top, [*_names_of(cls), *classes], str(file), "key")
-    else:
-        _refuse_misplaced(top, names, str(file))
-        refuse_unknown(top, names, str(file), "section")
-    for name in top.keys() & names.keys():
-        raise UsageError(Reason.CONFIG_INVALID, f"{file}: {name} must be a section: [{name}]")
+    top = [key for key in document if key not in tables]
+    _refuse_misplaced(top, names, str(file))
+    refuse_unknown(top, names, str(file), "section")
+    for name in top:
+        raise invalid(f"{file}: {name} must be a section: [{name}]")
     for name in (name for name in tables if name in classes):
         where = f"{file}, section [{name}]"
         _refuse_misplaced([key for key in tables[name] if key not in names[name]], names, where)
         refuse_unknown(tables[name], names[name], where, "key")
-    values = top if section is None else tables.get(section, {})
+    values = tables.get(section, {})
     for setting in (x for x in settings_of(cls) if x.name in values):
         # An invalid value is reported only if no flag or variable overrides it.
         with suppress(UsageError):
@@ -285,10 +268,6 @@ def refuse_unknown(given: Iterable[str], known: Iterable[str], where: str, noun:
             )
 
 
-def _key(section: str | None, name: str) -> str:
-    return f"[{section}] {name}" if section else name
-
-
 def click_options[CommandT: Callable[..., Any]](
     cls: type[Any],
     *,
@@ -307,15 +286,11 @@ def click_options[CommandT: Callable[..., Any]](
         exclude: names of the settings to leave out.
         shown_defaults: by name, describes the defaults that the command takes from elsewhere.
     """
-    chosen = [
-        setting
-        for setting in settings_of(cls)
-        if setting.name not in exclude and (include is None or setting.name in include)
-    ]
 
     def decorate(command: CommandT) -> CommandT:
-        for setting in reversed(chosen):
-            command = _option(setting, (shown_defaults or {}).get(setting.name))(command)
+        for setting in reversed(settings_of(cls)):
+            if setting.name not in exclude and (include is None or setting.name in include):
+                command = _option(setting, (shown_defaults or {}).get(setting.name))(command)
         return command
 
     return decorate
@@ -330,7 +305,7 @@ def _option[CommandT: Callable[..., Any]](
     if setting.units and isinstance(setting.default, int | float):
         help_text += f" [default: {shown_default or with_unit(setting.default, setting.units)}]"
         return option(setting.flag, setting.name, metavar="QUANTITY", help=help_text)
-    if setting.default is not dataclasses.MISSING and setting.default not in (None, "", ()):
+    if setting.default not in (None, "", ()):
         help_text += f" [default: {shown_default or toml_value(setting.default).strip(chr(34))}]"
     negative = setting.flag.replace("--", "--no-", 1)
     if setting.kind is bool:
@@ -365,7 +340,7 @@ def cli_errors[**P](main: Callable[P, object]) -> Callable[P, NoReturn]:
         try:
             result = main(*args, **kwargs)
         except DilocoError as error:
-            _fail(error.reason, error.message, exit_code=error.exit_code)
+            _fail(error.reason, error.message)
         except click.exceptions.Exit as stop:
             sys.exit(stop.exit_code)
         except _NO_COMMAND as error:
@@ -374,7 +349,7 @@ def cli_errors[**P](main: Callable[P, object]) -> Callable[P, NoReturn]:
         except click.ClickException as error:
             unknown = isinstance(error, click.NoSuchOption)
             reason = Reason.CONFIG_UNKNOWN_KEY if unknown else Reason.CONFIG_INVALID
-            _fail(reason, error.format_message(), exit_code=EXIT_USAGE)
+            _fail(reason, error.format_message())
         except KeyboardInterrupt, click.Abort:
             sys.exit(EXIT_INTERRUPTED)
         except Exception as error:
@@ -393,9 +368,9 @@ def cli_errors[**P](main: Callable[P, object]) -> Callable[P, NoReturn]:
     return wrapper
 
 
-def _fail(reason: Reason, message: str, *, exit_code: int | None = None) -> NoReturn:
+def _fail(reason: Reason, message: str) -> NoReturn:
     click.echo(f"error: {reason}: {' '.join(message.split())}", err=True)
-    sys.exit(reason.handling.exit_code if exit_code is None else exit_code)
+    sys.exit(reason.handling.exit_code)
 
 
 def as_written(name: str, origin: Origin, section: str) -> str:

@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 
 from decoupled_diloco.config.loading import refuse_unknown
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import UsageError, invalid
 
 
 def from_table[T](cls: type[T], table: Mapping[str, object], where: str) -> T:
@@ -24,7 +24,7 @@ def from_table[T](cls: type[T], table: Mapping[str, object], where: str) -> T:
     except (msgspec.ValidationError, OverflowError) as error:
         if isinstance(own := error.__cause__, UsageError):
             raise UsageError(own.reason, f"{where}: {own.message}", **own.details) from error
-        raise UsageError(Reason.CONFIG_INVALID, f"{where}: {error}") from error
+        raise invalid(f"{where}: {error}") from error
 
 
 def merged(base: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str, Any]:

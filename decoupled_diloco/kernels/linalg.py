@@ -71,11 +71,6 @@ def product(left: Floats, right: Floats) -> Floats:
     return left @ right
 
 
-def gram(matrix: Floats) -> Floats:
-    """Returns the `product` of [m, k] with its transpose."""
-    return product(matrix, matrix.T)
-
-
 def add_gram(matrix: Floats, factor: float, total: Floats) -> None:
     """Adds ``factor * matrix @ matrix.T`` to the lower triangle of ``total``, which has rows."""
     # BLAS reads by columns, so it sees the transpose of a matrix that has rows.

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from types import MappingProxyType
 from typing import ClassVar, NamedTuple
 
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import invalid
 from decoupled_diloco.kernels import Doubles, Floats, Sum, Units, Vector
 from decoupled_diloco.layout import Piece
 from decoupled_diloco.outer.state import MAX_EXTRA, FragmentState, are_extra_names
@@ -47,15 +47,11 @@ class OuterSettings:
 
     def __post_init__(self) -> None:
         if not (math.isfinite(self.learning_rate) and self.learning_rate > 0):
-            raise UsageError(
-                Reason.CONFIG_INVALID,
-                f"outer learning rate is {self.learning_rate}; give a finite number above 0",
+            raise invalid(
+                f"outer learning rate is {self.learning_rate}; give a finite number above 0"
             )
         if not 0 <= self.momentum < 1:
-            raise UsageError(
-                Reason.CONFIG_INVALID,
-                f"outer momentum is {self.momentum}; give a number from 0 to below 1",
-            )
+            raise invalid(f"outer momentum is {self.momentum}; give a number from 0 to below 1")
 
 
 class Push(NamedTuple):

@@ -4,7 +4,7 @@ import json
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import numpy as np
 
@@ -39,18 +39,6 @@ class Rule:
         is_short = len(json.dumps([self.optimizer, dict(self.numbers)])) <= _MAX_RULE_BYTES
         if not (is_short and all(map(math.isfinite, self.numbers.values()))):
             raise ValueError(f"outer optimizer {self.optimizer!r} must log a few finite numbers")
-
-    def facts(self) -> dict[str, object]:
-        """Returns its keys in the header of a log entry."""
-        return {"rule": self.optimizer, "numbers": dict(self.numbers)}
-
-    @classmethod
-    def parse(cls, facts: Mapping[str, Any]) -> Rule | None:
-        """Undoes `facts`, without loading a package. Raises KeyError, TypeError or ValueError."""
-        if "rule" not in facts:
-            return None
-        numbers = {name: float(number) for name, number in dict(facts["numbers"]).items()}
-        return cls(optimizer=str(facts["rule"]), numbers=numbers)
 
 
 class Stepped(NamedTuple):

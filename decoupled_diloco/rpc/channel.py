@@ -22,7 +22,7 @@ from google.protobuf.message import DecodeError
 from google.rpc import error_details_pb2, status_pb2
 from grpc_status import rpc_status
 
-from decoupled_diloco.errors import DOMAIN, DilocoError, Reason, UsageError
+from decoupled_diloco.errors import DOMAIN, DilocoError, Reason, UsageError, conflict, invalid
 from decoupled_diloco.security.credentials import PLAINTEXT, Security
 
 MAX_MESSAGE_BYTES: Final = 4 * 1024 * 1024
@@ -114,10 +114,6 @@ _GUIDE: Final = "see docs/proxies.md"
 _SIZE: Final = "client_max_body_size 0"
 _HTTP_STATUS: Final = re.compile(r"Received http2 header with status: (\d{3})")
 _TUNNEL_STATUS: Final = re.compile(r"HTTP proxy returned response code (\d{3})")
-_PING_TIMEOUT: Final = re.compile(r"ping timeout|keepalive (watchdog )?timeout", re.IGNORECASE)
-_TCP_TIMEOUT: Final = re.compile(r"(recv|send)msg: ?Connection timed out")
-_RESET: Final = re.compile(r"RST_STREAM with error code 2\b")
-_FAILED_WRITE: Final = re.compile(r"Internal error from Core|Pending writes failed")
 
 _BY_HTTP_STATUS: Final = {
     "404": "it has no route for gRPC calls",
@@ -132,6 +128,33 @@ _BY_TUNNEL_STATUS: Final = {
     "403": "it forbids this host or port; many proxies allow only port 443",
     "407": "it needs a password; set https_proxy=http://USER:PASSWORD@HOST:PORT",
 }
+_BY_SIGN: Final = {
+    r"http1\.x server": (
+        "proxy",
+        "the server answers in HTTP/1; give the synchronizer's gRPC port rather than its status "
+        f"page, or enable HTTP/2 in the proxy and use TLS if it does; {_GUIDE}",
+    ),
+    r"RST_STREAM with error code 2\b": (
+        "reset",
+        "the stream was reset, as a proxy does if it limits the size or idle time of streams "
+        f"(nginx: {_SIZE}, grpc_read_timeout); {_GUIDE}",
+    ),
+    r"(?i)ping timeout|keepalive (watchdog )?timeout": (
+        DEAD_CONNECTION,
+        "the connection is dead: the peer did not answer a keepalive ping",
+    ),
+    r"(recv|send)msg: ?Connection timed out": (
+        DEAD_CONNECTION,
+        "the connection is dead: the peer no longer acknowledges packets",
+    ),
+    # This comes last, because a failed write may quote one of the causes above.
+    r"Internal error from Core|Pending writes failed": (
+        "reset",
+        "the stream broke while sending: the peer went away, or a proxy limits the size of "
+        f"requests (nginx: {_SIZE})",
+    ),
+}
+"""By a pattern of gRPC's error text, the detail ``cause`` and the message."""
 
 _NOT_STARTED: Final = "grpc_call_start_batch"
 """Marks a misuse, such as two writes at once. It does not end the call, so no status follows."""
@@ -147,11 +170,6 @@ _NOT_STARTED: Final = "grpc_call_start_batch"
 # call. Other gRPC channels in the process are not affected.
 
 
-def keeping_statuses(channel: grpc.aio.Channel) -> grpc.aio.Channel:
-    """Returns a channel on which a failed write does not replace the status of its call."""
-    return cast("grpc.aio.Channel", _Channel(channel))
-
-
 class _Wrapper:
     def __init__(self, wrapped: object) -> None:
         self._wrapped: Any = wrapped
@@ -161,6 +179,8 @@ class _Wrapper:
 
 
 class _Channel(_Wrapper):
+    """A channel on which a failed write does not replace the status of its call."""
+
     async def __aenter__(self) -> Self:
         return self
 
@@ -206,61 +226,6 @@ class _CoreCall(_Wrapper):
                 await self._wrapped.status()
 
 
-# Explains failures that come from gRPC's transport or from a proxy, not from the peer.
-
-
-class Explanation(NamedTuple):
-    """The cause of a transport failure.
-
-    Attributes:
-        cause: a short code.
-        message: the cause and its remedy.
-        reason: replaces the reason that the gRPC status implies; None keeps it.
-    """
-
-    cause: str
-    message: str
-    reason: Reason | None = None
-
-
-def explain_transport_error(text: str) -> Explanation | None:
-    """Returns the cause behind gRPC's error text, or None if the text is not recognized."""
-    if found := _HTTP_STATUS.search(text):
-        why = _BY_HTTP_STATUS.get(found[1], "its log gives the reason")
-        message = f"a proxy answered with HTTP status {found[1]}: {why}; {_GUIDE}"
-        return Explanation("proxy", message, Reason.OVERSIZED if found[1] == "413" else None)
-    if found := _TUNNEL_STATUS.search(text):
-        why = _BY_TUNNEL_STATUS.get(found[1], "check that it reaches the synchronizer")
-        message = f"this site's HTTP proxy refused the tunnel with status {found[1]}: {why}"
-        return Explanation(NO_TUNNEL, f"{message}; {_GUIDE}")
-    if "http1.x server" in text:
-        return Explanation(
-            "proxy",
-            "the server answers in HTTP/1; give the synchronizer's gRPC port rather than its "
-            f"status page, or enable HTTP/2 in the proxy and use TLS if it does; {_GUIDE}",
-        )
-    if _RESET.search(text):
-        return Explanation(
-            "reset",
-            "the stream was reset, as a proxy does if it limits the size or idle time of streams "
-            f"(nginx: {_SIZE}, grpc_read_timeout); {_GUIDE}",
-        )
-    if _PING_TIMEOUT.search(text):
-        message = "the connection is dead: the peer did not answer a keepalive ping"
-        return Explanation(DEAD_CONNECTION, message, Reason.UNAVAILABLE)
-    if _TCP_TIMEOUT.search(text):
-        message = "the connection is dead: the peer no longer acknowledges packets"
-        return Explanation(DEAD_CONNECTION, message, Reason.UNAVAILABLE)
-    # This is checked last, because a failed write may quote one of the causes above.
-    if _FAILED_WRITE.search(text):
-        return Explanation(
-            "reset",
-            "the stream broke while sending: the peer went away, or a proxy limits the size of "
-            f"requests (nginx: {_SIZE})",
-        )
-    return None
-
-
 class Address(NamedTuple):
     """A host and a TCP port."""
 
@@ -284,9 +249,8 @@ def parse_address(text: str) -> Address:
     number = int(port) if port.isascii() and port.isdigit() and len(port) <= 5 else -1
     well_formed = colon and name and not any(c.isspace() or c in "/[]@" for c in name)
     if not well_formed or not 0 <= number <= 65535 or (":" in name and not bracketed):
-        raise UsageError(
-            Reason.CONFIG_INVALID,
-            f"address is {text!r}; expected host:port, for example 127.0.0.1:50051 or [::1]:50051",
+        raise invalid(
+            f"address is {text!r}; expected host:port, for example 127.0.0.1:50051 or [::1]:50051"
         )
     return Address(name, number)
 
@@ -326,11 +290,10 @@ def require_secure(address: str | Address, *, insecure: bool, instead: str = _IN
         UsageError: CONFIG_CONFLICT naming what to do instead.
     """
     if not insecure and not is_loopback(address):
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
+        raise conflict(
             f"address {address} is not on this machine, and the connection would be neither "
             f"encrypted nor authenticated; use a loopback address, {instead} if the network "
-            "between the machines is trusted",
+            "between the machines is trusted"
         )
 
 
@@ -418,10 +381,11 @@ def open_channel(
     """
     target = check_target(address, security)
     options = channel_options(target, purpose, receive_bytes=receive_bytes)
-    credentials = security.channel_credentials()
-    if credentials is None:
-        return keeping_statuses(grpc.aio.insecure_channel(str(target), options=options))
-    return keeping_statuses(grpc.aio.secure_channel(str(target), credentials, options=options))
+    if (credentials := security.channel_credentials()) is None:
+        channel = grpc.aio.insecure_channel(str(target), options=options)
+    else:
+        channel = grpc.aio.secure_channel(str(target), credentials, options=options)
+    return cast("grpc.aio.Channel", _Channel(channel))
 
 
 ChannelOpener = Callable[..., grpc.aio.Channel]
@@ -434,8 +398,7 @@ def open_blocking_channel(
     """Like ``open_channel``, for status clients without an event loop; accepts large messages."""
     target = check_target(address, security)
     options = channel_options(target, purpose, receive_bytes=MAX_LISTING_MESSAGE_BYTES)
-    credentials = security.channel_credentials()
-    if credentials is None:
+    if (credentials := security.channel_credentials()) is None:
         return grpc.insecure_channel(str(target), options=options)
     return grpc.secure_channel(str(target), credentials, options=options)
 
@@ -459,14 +422,10 @@ def add_port(
     credentials = security.server_credentials(by_token=by_token)
     try:
         if credentials is None:
-            port = server.add_insecure_port(str(target))
-        else:
-            port = server.add_secure_port(str(target), credentials)
+            return server.add_insecure_port(str(target))
+        return server.add_secure_port(str(target), credentials)
     except RuntimeError as error:
         raise not_bound(target) from error
-    if port == 0:
-        raise not_bound(target)
-    return port
 
 
 def not_bound(address: Address) -> UsageError:
@@ -492,8 +451,6 @@ def tune_allocator(*, one_heap: bool = False) -> bool:
     if not is_glibc:
         return False
     mallopt = ctypes.CDLL(None).mallopt
-    mallopt.argtypes = (ctypes.c_int, ctypes.c_int)
-    mallopt.restype = ctypes.c_int
     wanted = (*_MALLOPT, (-8, 1)) if one_heap else _MALLOPT  # M_ARENA_MAX
     return {mallopt(parameter, value) for parameter, value in wanted} == {1}
 
@@ -532,29 +489,36 @@ def error_from_rpc(error: grpc.aio.AioRpcError) -> DilocoError:
     An unreachable peer, an expired deadline and a broken connection are ``UNAVAILABLE``. The
     response is untrusted, and unreadable details are ignored.
     """
-    error_info = _error_info(error)
-    text = error.details() or error.code().name
-    if error_info is not None:
-        try:
-            reason = Reason(error_info.reason)
-        except ValueError:
-            text = f"{error_info.reason}: {text}"
-        else:
-            facts = {str(key): value for key, value in error_info.metadata.items()}
-            return _build(reason, text, facts)
-    reason = _STATUS_REASONS.get(error.code(), Reason.INTERNAL)
-    if error.code() is grpc.StatusCode.RESOURCE_EXHAUSTED and "larger than max" in text:
+    code = error.code()
+    text = error.details() or code.name
+    reason = _STATUS_REASONS.get(code, Reason.INTERNAL)
+    if code is grpc.StatusCode.RESOURCE_EXHAUSTED and "larger than max" in text:
         reason = Reason.OVERSIZED
-    facts = {"status": error.code().name}
-    if error_info is None and (known := explain_transport_error(text)) is not None:
-        return _build(known.reason or reason, known.message, {**facts, "cause": known.cause})
-    return _build(reason, text, facts)
+    if (info := _error_info(error)) is None:
+        return _transport_error(reason, text, code.name)
+    if info.reason not in Reason:
+        return DilocoError(reason, f"{info.reason}: {text}", status=code.name)
+    theirs = DilocoError(Reason(info.reason), text)
+    theirs.details.update(info.metadata)  # A key may be the name of a parameter.
+    return theirs
 
 
-def _build(reason: Reason, message: str, facts: dict[str, str]) -> DilocoError:
-    made = DilocoError(reason, message)
-    made.details.update(facts)
-    return made
+def _transport_error(reason: Reason, text: str, status: str) -> DilocoError:
+    """Explains a failure that comes from gRPC's transport or from a proxy, if it is a known one."""
+    if found := _HTTP_STATUS.search(text):
+        why = _BY_HTTP_STATUS.get(found[1], "its log gives the reason")
+        cause, text = "proxy", f"a proxy answered with HTTP status {found[1]}: {why}; {_GUIDE}"
+        reason = Reason.OVERSIZED if found[1] == "413" else reason
+    elif found := _TUNNEL_STATUS.search(text):
+        why = _BY_TUNNEL_STATUS.get(found[1], "check that it reaches the synchronizer")
+        refused = f"this site's HTTP proxy refused the tunnel with status {found[1]}"
+        cause, text = NO_TUNNEL, f"{refused}: {why}; {_GUIDE}"
+    elif sign := next((sign for sign in _BY_SIGN if re.search(sign, text)), None):
+        cause, text = _BY_SIGN[sign]
+        reason = Reason.UNAVAILABLE if cause == DEAD_CONNECTION else reason
+    else:
+        return DilocoError(reason, text, status=status)
+    return DilocoError(reason, text, status=status, cause=cause)
 
 
 def _error_info(error: grpc.aio.AioRpcError) -> error_details_pb2.ErrorInfo | None:

@@ -26,7 +26,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.errors import DilocoError, Reason, UsageError, conflict, invalid
 from decoupled_diloco.files import write_file
 from decoupled_diloco.rpc.channel import (
     ADMIN_DEADLINE_S,
@@ -102,10 +102,9 @@ class Enrollment:
             DilocoError: UNAVAILABLE after the timeout, DISK_FULL or STORAGE_FAILED.
         """
         if others := [x for x in (*TLS_FILES, "token_file", "insecure") if getattr(given, x)]:
-            raise UsageError(
-                Reason.CONFIG_CONFLICT,
+            raise conflict(
                 f"a code provides the certificate; leave out {' and '.join(others)}, as a flag and "
-                "as a DILOCO_* variable",
+                "as a DILOCO_* variable"
             )
         give_up_at = time.monotonic() + timeout_s
         while self._kept() is None:
@@ -193,24 +192,22 @@ def _ask(
         except grpc.RpcError as error:
             failure = error_from_rpc(error)  # type: ignore[arg-type]
     if "Hostname Verification" in failure.message:
-        raise UsageError(
-            Reason.CONFIG_INVALID,
+        raise invalid(
             f"the certificate of the hub at {address} does not name {address.host}; restart the "
-            f"hub with --tls-hosts {address.host}",
+            f"hub with --tls-hosts {address.host}"
         )
     if failure.entry.retry:
         raise DilocoError(Reason.UNAVAILABLE, f"{address} does not answer: {failure.message}")
-    raise UsageError(Reason.CONFIG_INVALID, f"the hub at {address} refuses: {failure.message}")
+    raise invalid(f"the hub at {address} refuses: {failure.message}")
 
 
 def _open_code(code: Code, address: Address) -> _Credential:
     chain = _shown_certificates(address)
     trusted = [x for x in chain if x.fingerprint(hashes.SHA256()) == code.fingerprint][:1]
     if not trusted:
-        raise UsageError(
-            Reason.CONFIG_INVALID,
+        raise invalid(
             f"the server at {address} does not have the authority of code {code.id}, so it is "
-            f"another hub, or it has a new store; {NEW_CODE}",
+            f"another hub, or it has a new store; {NEW_CODE}"
         )
     for other in chain:  # gRPC needs the root of an intermediate authority.
         if other not in trusted and is_signed_by(trusted[-1], other):
@@ -218,9 +215,8 @@ def _open_code(code: Code, address: Address) -> _Credential:
     pair = code.unpack(trusted[0])
     certificate = load_certificate(pair.cert, "the code")
     if certificate.not_after < datetime.now(UTC):  # The hub would only break off the handshake.
-        raise UsageError(
-            Reason.CONFIG_INVALID,
-            f"code {code.id} expired on {certificate.not_after:%Y-%m-%d %H:%M} UTC; {NEW_CODE}",
+        raise invalid(
+            f"code {code.id} expired on {certificate.not_after:%Y-%m-%d %H:%M} UTC; {NEW_CODE}"
         )
     return _Credential(pair, b"".join(map(pem_of, trusted)), certificate)
 

@@ -42,11 +42,7 @@ type BulkMessage = (
 class _Chunk(NamedTuple):
     offset_bytes: int
     data: Payload
-
-    @property
-    def stripe(self) -> int:
-        """As in protobuf."""
-        return 0
+    stripe: int = 0
 
 
 class RawChunk:
@@ -73,7 +69,7 @@ class RawChunk:
     def SerializeToString(self) -> bytes:  # noqa: N802
         """As in protobuf."""
         if not self._serialized:
-            offset, data = self.chunk
+            offset, data, _ = self.chunk
             self._serialized = b"".join((_prefix(self.kind, offset, len(data)), data))
         return self._serialized
 

@@ -6,7 +6,7 @@ from typing import Any, Final
 
 from decoupled_diloco.codecs import check_codecs
 from decoupled_diloco.config.fields import parse_value, settings_of
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import invalid
 from decoupled_diloco.layout import AUTO
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1 import types_pb2
@@ -79,7 +79,5 @@ def _read_others(text: str) -> dict[str, Any]:
     try:
         sent = dict(json.loads(text or "{}"))
     except (ValueError, TypeError, RecursionError) as error:
-        raise UsageError(
-            Reason.CONFIG_INVALID, f"{where} are no JSON object; check the synchronizer's version"
-        ) from error
+        raise invalid(f"{where} are no JSON object; check the synchronizer's version") from error
     return {x.name: parse_value(x, sent[x.name], where) for x in _WITHOUT_FIELD if x.name in sent}

@@ -1,7 +1,7 @@
 """The folders of an authority (ca.crt, ca.key) and of a peer (tls.crt, tls.key, ca.crt)."""
 
 import fcntl
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 from pathlib import Path
@@ -44,11 +44,11 @@ def open_authority(folder: Path) -> WatchedFiles[KeyPair]:
     cert = folder / "ca.crt"
     key = folder / "ca.key"
 
-    def checked(pair: KeyPair) -> KeyPair:
-        check_pair(pair, str(cert), str(key))
+    def read(contents: Sequence[bytes]) -> KeyPair:
+        check_pair(pair := KeyPair(*contents), str(cert), str(key))
         return pair
 
-    return WatchedFiles([cert, key], lambda contents: checked(KeyPair(*contents)))
+    return WatchedFiles([cert, key], read)
 
 
 def make_missing_authority(folder: Path) -> None:

@@ -14,7 +14,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.hazmat.primitives.asymmetric.types import PrivateKeyTypes
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import conflict, invalid
 from decoupled_diloco.security.identity import UNLIMITED, Role, Scope, spiffe_id
 
 AUTHORITY_NAME: Final = "Decoupled DiLoCo"
@@ -147,14 +147,11 @@ def certify(
     uri = spiffe_id(role, name)
     usages = [ExtendedKeyUsageOID.CLIENT_AUTH]
     if hosts and not (role.is_server or scope.relay):
-        raise UsageError(
-            Reason.CONFIG_CONFLICT, f"role {role} is client-only: omit its hosts ({hosts[0]})"
-        )
+        raise conflict(f"role {role} is client-only: omit its hosts ({hosts[0]})")
     if role.is_server:
         if not hosts:
-            raise UsageError(
-                Reason.CONFIG_INVALID,
-                f"a {role}'s certificate needs a DNS name or address; give each with --host",
+            raise invalid(
+                f"a {role}'s certificate needs a DNS name or address; give each with --host"
             )
         usages.insert(0, ExtendedKeyUsageOID.SERVER_AUTH)
     names = [x509.UniformResourceIdentifier(uri), *map(_general_name, hosts)]
@@ -196,13 +193,12 @@ def _sign(
     signer = load_certificate(authority.cert, "the authority's certificate")
     signing_key = load_key(authority.key, "the authority's key")
     if not isinstance(signing_key, ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey):
-        raise UsageError(Reason.CONFIG_INVALID, "the authority's key is neither ECDSA nor RSA")
+        raise invalid("the authority's key is neither ECDSA nor RSA")
     left = (signer.not_after - now) / datetime.timedelta(days=1)
     if left <= 0:
-        raise UsageError(
-            Reason.CONFIG_INVALID,
+        raise invalid(
             f"the authority's certificate expired on {signer.not_after:%Y-%m-%d %H:%M} UTC, so "
-            "peers would reject what it signs; replace it with `diloco certs init --overwrite`",
+            "peers would reject what it signs; replace it with `diloco certs init --overwrite`"
         )
     usage = {**_KEY_USAGE, "digital_signature": True}
     # Another tool may have computed the authority's key identifier in another way.
@@ -232,9 +228,7 @@ def load_certificate(pem: bytes, what: str) -> Certificate:
         names = list(_extension(parsed, x509.SubjectAlternativeName) or ())
         usages = _extension(parsed, x509.ExtendedKeyUsage)
     except _UNREADABLE as error:
-        raise UsageError(
-            Reason.CONFIG_INVALID, f"{what} holds no certificate in PEM format: {error}"
-        ) from error
+        raise invalid(f"{what} holds no certificate in PEM format: {error}") from error
     return Certificate(
         not_before=parsed.not_valid_before_utc,
         not_after=parsed.not_valid_after_utc,
@@ -261,14 +255,9 @@ def check_pair(pair: KeyPair, cert_name: str, key_name: str) -> Certificate:
     try:
         fits = key.public_key() == certificate.parsed.public_key()
     except (ValueError, UnsupportedAlgorithm) as error:
-        raise UsageError(
-            Reason.CONFIG_INVALID, f"{cert_name} is for a key that cannot be read: {error}"
-        ) from error
+        raise invalid(f"{cert_name} is for a key that cannot be read: {error}") from error
     if not fits:
-        raise UsageError(
-            Reason.CONFIG_INVALID,
-            f"{key_name} does not belong to {cert_name}: give a matching pair",
-        )
+        raise invalid(f"{key_name} does not belong to {cert_name}: give a matching pair")
     return certificate
 
 
@@ -303,9 +292,7 @@ def load_certificates(pem: bytes, what: str) -> list[x509.Certificate]:
     try:
         return x509.load_pem_x509_certificates(pem)
     except ValueError as error:
-        raise UsageError(
-            Reason.CONFIG_INVALID, f"{what} holds no certificate in PEM format: {error}"
-        ) from error
+        raise invalid(f"{what} holds no certificate in PEM format: {error}") from error
 
 
 def is_signed_by(certificate: x509.Certificate, signer: x509.Certificate) -> bool:
@@ -357,9 +344,7 @@ def _general_name(host: str) -> x509.GeneralName:
     except ValueError:
         pass
     if not is_host(host):
-        raise UsageError(
-            Reason.CONFIG_INVALID, f"host is {host!r}; give a DNS name or an address, without port"
-        )
+        raise invalid(f"host is {host!r}; give a DNS name or an address, without port")
     return x509.DNSName(host)
 
 
@@ -368,9 +353,7 @@ def load_key(pem: bytes, what: str) -> PrivateKeyTypes:
     try:
         return serialization.load_pem_private_key(pem, password=None)
     except (ValueError, TypeError, UnsupportedAlgorithm) as error:
-        raise UsageError(
-            Reason.CONFIG_INVALID, f"{what} holds no unencrypted key in PEM format: {error}"
-        ) from error
+        raise invalid(f"{what} holds no unencrypted key in PEM format: {error}") from error
 
 
 def pem_of(certificate: x509.Certificate | x509.CertificateSigningRequest) -> bytes:

@@ -25,7 +25,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from decoupled_diloco.config.text_files import read_text
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import UsageError, conflict, invalid
 from decoupled_diloco.security.certificates import (
     KeyPair,
     certify,
@@ -104,7 +104,7 @@ def new_code(
         UsageError: CONFIG_INVALID or CONFIG_CONFLICT for invalid arguments, or as `certify`.
     """
     if bool(relay) != bool(hosts):
-        raise UsageError(Reason.CONFIG_CONFLICT, "--relay and --host go together: give both")
+        raise conflict("--relay and --host go together: give both")
     code_id = _with_check_digits(secrets.token_hex(4))
     scope = Scope(run_id, code_id, relay and check_site(relay))
     key = new_key()
@@ -162,9 +162,8 @@ def read_code(given: str, *, relay: str = "") -> Code:
         raise _damaged() from None
     if code.relay != relay:
         flags = f" --relay {relay} --host HOST" if relay else ""
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
-            f"code {code.id} admits only {code.admitted}; make one with `diloco invite{flags}`",
+        raise conflict(
+            f"code {code.id} admits only {code.admitted}; make one with `diloco invite{flags}`"
         )
     return code
 
@@ -177,10 +176,9 @@ def code_id(text: str) -> str:
     """
     found = text.strip().partition(".")[0].lower()
     if not _TEXT.fullmatch(found) or found != _with_check_digits(found[:-2]):
-        raise UsageError(
-            Reason.CONFIG_INVALID,
+        raise invalid(
             f"{found[:20]!r} is not the id of a code; give the code, or its ten characters before "
-            "the dot, which the hub logs whenever a site joins",
+            "the dot, which the hub logs whenever a site joins"
         )
     return found
 
@@ -197,8 +195,7 @@ def _known(authority: x509.Certificate, key: ec.EllipticCurvePrivateKey) -> byte
 
 
 def _damaged() -> UsageError:
-    return UsageError(
-        Reason.CONFIG_INVALID,
+    return invalid(
         "the code is incomplete or mistyped; give the whole word that the hub or `diloco invite` "
-        "has printed, or a readable file that holds it",
+        "has printed, or a readable file that holds it"
     )

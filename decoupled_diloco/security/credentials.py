@@ -10,7 +10,7 @@ from typing import Final
 
 import grpc
 
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import UsageError, conflict
 from decoupled_diloco.security.certificates import (
     Certificate,
     KeyPair,
@@ -20,7 +20,8 @@ from decoupled_diloco.security.certificates import (
 from decoupled_diloco.security.files import WatchedFiles
 from decoupled_diloco.security.identity import bearer
 from decoupled_diloco.security.tokens import read_token
-from decoupled_diloco.security.validity import ExpiryWatch, Subject, Validity
+from decoupled_diloco.security.validity import Subject, Validity
+from decoupled_diloco.telemetry.logs import ChangeLogger
 
 logger = logging.getLogger(__name__)
 
@@ -34,12 +35,14 @@ class Material:
         authorities: certificates of the trusted authorities, if given.
         certificate: the parsed certificate, if given.
         validities: validity of the certificate and of the authority that expires first.
+        for_channels: the credentials of a client, if there are authorities.
     """
 
     pair: KeyPair | None
     authorities: bytes | None
     certificate: Certificate | None
     validities: Mapping[Subject, Validity]
+    for_channels: grpc.ChannelCredentials | None
 
 
 class Security:
@@ -74,16 +77,12 @@ class Security:
         _check(cert, key, ca, token_file, insecure=insecure)
         self._ca = ca
         self._lock = threading.Lock()
-        self._files: WatchedFiles[Material] | None = None
-        if cert is not None or ca is not None:
-            paths = [path for path in (cert, key, ca) if path is not None]
-            self._files = WatchedFiles(paths, self._parse)
+        self._expiry_log = ChangeLogger(logger)
         self._token: WatchedFiles[str] | None = None
         if token_file is not None:
             self._token = WatchedFiles([token_file], lambda read: read_token(read[0], token_file))
-        self._made_of: Material | None = None
-        self._made: grpc.ChannelCredentials | None = None
-        self._expiry = ExpiryWatch()
+        paths = [path for path in (cert, key, ca) if path is not None]
+        self._files = WatchedFiles(paths, self._parse) if paths else None
 
     def _parse(self, contents: Sequence[bytes]) -> Material:
         """Takes the contents of the certificate, key and authority files, where they are given."""
@@ -102,8 +101,23 @@ class Security:
             trusted = map(Validity.of, load_certificates(authorities, f"tls_ca {self._ca}"))
             validities[Subject.AUTHORITY] = min(trusted, key=lambda found: found.not_after)
         return Material(
-            pair=pair, authorities=authorities, certificate=certificate, validities=validities
+            pair=pair,
+            authorities=authorities,
+            certificate=certificate,
+            validities=validities,
+            for_channels=self._for_channels(authorities, pair) if authorities else None,
         )
+
+    def _for_channels(self, authorities: bytes, pair: KeyPair | None) -> grpc.ChannelCredentials:
+        tls = grpc.ssl_channel_credentials(authorities, pair and pair.key, pair and pair.cert)
+        if (token := self._token) is None:
+            return tls
+
+        def add_token(_: object, callback: grpc.AuthMetadataPluginCallback) -> None:
+            callback((bearer(token.current()),), None)
+
+        by_token = grpc.metadata_call_credentials(add_token, "token")  # type: ignore[arg-type]
+        return grpc.composite_channel_credentials(tls, by_token)
 
     @property
     def is_tls(self) -> bool:
@@ -128,7 +142,8 @@ class Security:
         if material is None:
             return {}
         with self._lock:
-            self._expiry.look(material.validities, now or datetime.now(UTC))
+            for subject, validity in material.validities.items():
+                validity.warn(self._expiry_log, subject, now or datetime.now(UTC))
         return material.validities
 
     def channel_credentials(self) -> grpc.ChannelCredentials | None:
@@ -143,28 +158,12 @@ class Security:
         material = self.material
         if material is None:
             return None
-        if material.authorities is None:
-            raise UsageError(
-                Reason.CONFIG_CONFLICT,
+        if material.for_channels is None:
+            raise conflict(
                 "tls_ca is not given, so the synchronizer's certificate cannot be verified; give "
-                "--tls-ca",
+                "--tls-ca"
             )
-        with self._lock:
-            if self._made is None or self._made_of is not material:
-                self._made = self._new_credentials(material)
-                self._made_of = material
-            return self._made
-
-    def _new_credentials(self, material: Material) -> grpc.ChannelCredentials:
-        pair = material.pair
-        made = grpc.ssl_channel_credentials(
-            material.authorities, pair and pair.key, pair and pair.cert
-        )
-        if self._token is None:
-            return made
-        return grpc.composite_channel_credentials(
-            made, grpc.metadata_call_credentials(_TokenPlugin(self._token), name="token")
-        )
+        return material.for_channels
 
     def server_credentials(self, *, by_token: bool = False) -> grpc.ServerCredentials | None:
         """Credentials of a port.
@@ -183,65 +182,41 @@ class Security:
         files = self._files
         if files is None:
             return None
-        if files.current().pair is None or (self._ca is None and not by_token):
-            raise UsageError(
-                Reason.CONFIG_CONFLICT,
-                "a port with TLS needs tls_cert and tls_key, and tls_ca to check the certificates "
-                "of clients (unless known_tokens is set)",
-            )
         last = files.current()
-        why_not = self._why_not_served(last)
-        if why_not is not None:
-            raise UsageError(Reason.CONFIG_CONFLICT, why_not)
 
         def changed() -> grpc.ServerCertificateConfiguration | None:
             """Called for every new connection. Returning None keeps the current configuration."""
             nonlocal last
-            material = files.current()
-            if material is last:
-                return None
-            last = material
-            why_not = self._why_not_served(material)
-            if why_not is None:
-                return _configuration(material, by_token=by_token)
-            logger.warning("%s; keeping the previous contents", why_not)
+            if (material := files.current()) is not last:
+                last = material
+                try:
+                    return self._configure(material, by_token=by_token)
+                except UsageError as error:
+                    logger.warning("%s; keeping the previous contents", error.message)
             return None
 
         return grpc.dynamic_ssl_server_credentials(
-            _configuration(last, by_token=by_token),
+            self._configure(last, by_token=by_token),
             changed,  # type: ignore[arg-type] # the stubs leave out that it may return None
             require_client_authentication=not by_token,
         )
 
-    def _why_not_served(self, material: Material) -> str | None:
-        """Returns an error message if the certificate is client-only, else None."""
-        certificate = material.certificate
-        if certificate is None or certificate.for_servers:
-            return None
-        return (
-            f"tls_cert {self.cert} belongs to {certificate.owner} and is not for servers "
-            "(extended key usage), so clients would reject it; give a synchronizer's certificate"
+    def _configure(self, material: Material, by_token: bool) -> grpc.ServerCertificateConfiguration:
+        pair, certificate = material.pair, material.certificate
+        if pair is None or certificate is None or not (material.authorities or by_token):
+            raise conflict(
+                "a port with TLS needs tls_cert and tls_key, and tls_ca to check the certificates "
+                "of clients (unless known_tokens is set)"
+            )
+        if not certificate.for_servers:
+            raise conflict(
+                f"tls_cert {self.cert} belongs to {certificate.owner} and is not for servers "
+                "(extended key usage), so clients would reject it; give a synchronizer's "
+                "certificate"
+            )
+        return grpc.ssl_server_certificate_configuration(
+            [(pair.key, pair.cert)], root_certificates=None if by_token else material.authorities
         )
-
-
-class _TokenPlugin(grpc.AuthMetadataPlugin):
-    """Adds the current token from the token file to every call."""
-
-    def __init__(self, token: WatchedFiles[str]) -> None:
-        self._token = token
-
-    def __call__(
-        self, context: grpc.AuthMetadataContext, callback: grpc.AuthMetadataPluginCallback
-    ) -> None:
-        callback((bearer(self._token.current()),), None)
-
-
-def _configuration(material: Material, *, by_token: bool) -> grpc.ServerCertificateConfiguration:
-    pair = material.pair
-    assert pair is not None, "checked"
-    return grpc.ssl_server_certificate_configuration(
-        [(pair.key, pair.cert)], root_certificates=None if by_token else material.authorities
-    )
 
 
 def _check(
@@ -250,24 +225,21 @@ def _check(
     files = {"tls_cert": cert, "tls_key": key, "tls_ca": ca, "token_file": token_file}
     given = [name for name, path in files.items() if path is not None]
     if insecure and given:
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
-            f"insecure asks for plaintext, {' and '.join(given)} for TLS; leave one of them out",
+        raise conflict(
+            f"insecure asks for plaintext, {' and '.join(given)} for TLS; leave one of them out"
         )
     if (cert is None) != (key is None):
         missing = "tls_key" if key is None else "tls_cert"
-        raise UsageError(Reason.CONFIG_CONFLICT, f"{given[0]} is given without {missing}")
+        raise conflict(f"{given[0]} is given without {missing}")
     if token_file is not None and ca is None:
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
+        raise conflict(
             "token_file is given without tls_ca: an impostor or eavesdropper could steal the "
-            "token; give --tls-ca",
+            "token; give --tls-ca"
         )
     if ca is not None and cert is None and token_file is None:
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
+        raise conflict(
             "tls_ca is given, but this process has no credentials; give tls_cert and tls_key, or "
-            "token_file",
+            "token_file"
         )
 
 

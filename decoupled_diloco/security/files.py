@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final
 
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import UsageError, invalid
 from decoupled_diloco.spool import Spool
 from decoupled_diloco.telemetry.logs import ChangeLogger
 
@@ -57,52 +57,34 @@ class WatchedFiles[T]:
         self._again_at = _clock() + _TICK_S
         self._contents = self._read()
         self._value = make(self._contents)
-        self._wrong: UsageError | None = None
 
     def current(self) -> T:
         """Returns the value; the same object until the files change."""
         with self._lock:
             if self._paths and not self._spool.is_busy:
-                self._spool.submit(self._try_to_refresh)
+                self._spool.submit(self._refresh)
             return self._value
 
-    def _try_to_refresh(self) -> None:
-        try:
-            self._refresh()
-            self._log.forget("files")
-        except UsageError as error:
-            self._log.log(
-                "files", str(error.reason),
-                f"{error.message}; keeping the previous contents",
-                level=logging.WARNING,
-            )  # fmt: skip
-
     def _refresh(self) -> None:
-        """Reloads files that have changed or were last read too soon after a write.
-
-        Raises:
-            UsageError: if the files are invalid; raised on every call until they are fixed.
-        """
-        stamp = self._stat_files()
+        """Reloads files that have changed, were invalid, or were read too soon after a write."""
         now = _clock()
-        if stamp == self._stamp and now < self._again_at:
-            if self._wrong is not None:
-                raise self._wrong
-            return
-        # A second write within one timestamp tick is invisible to stat, so read once more later.
-        self._again_at = math.inf if stamp == self._stamp else now + _TICK_S
-        self._stamp = stamp
-        self._wrong = None
         try:
-            contents = self._read()
-            if contents != self._contents:
+            stamp = self._stat_files()
+            if stamp == self._stamp and now < self._again_at:
+                return
+            # A second write within one timestamp tick is invisible to stat, so read again later.
+            self._again_at = math.inf if stamp == self._stamp else now + _TICK_S
+            self._stamp = stamp
+            if (contents := self._read()) != self._contents:
                 self._value = self._make(contents)
                 self._contents = contents
                 logger.info("reloaded %s", ", ".join(map(str, self._paths)))
         except UsageError as error:
-            self._wrong = error
-            self._again_at = now + _TICK_S
-            raise
+            self._again_at = min(self._again_at, now + _TICK_S)
+            detail = f"{error.message}; keeping the previous contents"
+            self._log.log("files", str(error.reason), detail, level=logging.WARNING)
+        else:
+            self._log.forget("files")
 
     def _stat_files(self) -> tuple[tuple[int, ...], ...]:
         try:
@@ -127,14 +109,14 @@ def _content(path: Path) -> bytes:
     try:
         with open(path, "rb", opener=_open_at_once) as file:
             if not stat.S_ISREG(os.fstat(file.fileno()).st_mode):
-                raise UsageError(Reason.CONFIG_INVALID, f"{path} is not a regular file")
+                raise invalid(f"{path} is not a regular file")
             content = file.read(_MAX_BYTES + 1)
     except OSError as error:
         raise _unreadable(error, path) from error
     if len(content) > _MAX_BYTES:
-        raise UsageError(Reason.CONFIG_INVALID, f"{path} holds more than {_MAX_BYTES} bytes")
+        raise invalid(f"{path} holds more than {_MAX_BYTES} bytes")
     if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-        raise UsageError(Reason.CONFIG_INVALID, f"{path} is in UTF-16; save it as UTF-8")
+        raise invalid(f"{path} is in UTF-16; save it as UTF-8")
     return content.removeprefix(codecs.BOM_UTF8)
 
 
@@ -143,8 +125,7 @@ def _open_at_once(path: str, flags: int) -> int:
 
 
 def _unreadable(error: OSError, path: Path | None = None) -> UsageError:
-    return UsageError(
-        Reason.CONFIG_INVALID,
+    return invalid(
         f"{path or error.filename} cannot be read: {error.strerror}; give a file that this process "
-        "may read",
+        "may read"
     )

@@ -4,7 +4,6 @@ import asyncio
 import socket
 import ssl
 import time
-from collections.abc import Callable
 from datetime import UTC, datetime
 from typing import Final
 
@@ -16,7 +15,6 @@ TIMEOUT_S: Final = 2.0
 """Timeout for connecting, and separately for the whole exchange that follows."""
 
 _FRESH_S: Final = 5.0
-_READ_BYTES: Final = 1 << 16
 # A refused connection or an unresponsive host needs no diagnosis.
 _FAILED: Final = "failed to connect"
 _NO_TCP: Final = "tcp handshaker"
@@ -94,66 +92,29 @@ def _is_suspect(error: DilocoError) -> bool:
     )
 
 
-class _TlsSession:
-    """A TLS client session over a connected socket, with a server of the expected name.
+def _is_greeted(host: str, port: int, context: ssl.SSLContext, *, listens: bool) -> bool:
+    """Does a handshake. If it ``listens``, returns whether the server then sends any data.
 
     It avoids ``wrap_socket``, which mistakes a just-reset socket for a completed handshake or
-    leaves it open.
+    leaves it open, and has no overall deadline for a peer that sends data slowly.
+
+    Raises:
+        OSError: the handshake fails or times out.
     """
 
-    def __init__(self, context: ssl.SSLContext, plain: socket.socket, host: str) -> None:
-        self._plain = plain
-        self._ends_s = time.monotonic() + TIMEOUT_S
-        self._read = ssl.MemoryBIO()
-        self._written = ssl.MemoryBIO()
-        self._tls = context.wrap_bio(self._read, self._written, server_hostname=host)
-
-    def begin(self) -> None:
-        """Does the handshake.
-
-        Raises:
-            OSError: if the handshake fails.
-        """
-        self._do(self._tls.do_handshake)
-
-    def receives_data(self) -> bool:
-        """Waits for the first byte. Returns False if the peer closes the connection instead.
-
-        Raises:
-            OSError: on any other failure.
-        """
-        try:
-            return bool(self._do(lambda: self._tls.read(1)))
-        except ssl.SSLEOFError:
-            return False
-
-    def _do[T](self, step: Callable[[], T]) -> T:
-        while True:
+    async def exchange(plain: socket.socket) -> bool:
+        async with asyncio.timeout(TIMEOUT_S):
+            reader, writer = await asyncio.open_connection(
+                sock=plain, ssl=context, server_hostname=host
+            )
             try:
-                done = step()
-            except ssl.SSLWantReadError:
-                self._send()
-            else:
-                self._send()
-                return done
-            self._plain.settimeout(self._left_s())
-            data = self._plain.recv(_READ_BYTES)
-            if data:
-                self._read.write(data)
-            else:
-                self._read.write_eof()
+                return listens and bool(await reader.read(1))
+            finally:
+                writer.transport.abort()
 
-    def _send(self) -> None:
-        if self._written.pending:
-            self._plain.settimeout(self._left_s())
-            self._plain.sendall(self._written.read())
-
-    def _left_s(self) -> float:
-        """Returns the time left. One overall deadline bounds a peer that sends data slowly."""
-        left_s = self._ends_s - time.monotonic()
-        if left_s <= 0:
-            raise TimeoutError("the handshake timed out")
-        return left_s
+    context.set_alpn_protocols(["h2"])
+    with socket.create_connection((host, port), TIMEOUT_S) as plain:
+        return asyncio.run(exchange(plain), loop_factory=asyncio.new_event_loop)
 
 
 def _speaks_tls(host: str, port: int) -> bool:
@@ -161,13 +122,11 @@ def _speaks_tls(host: str, port: int) -> bool:
     # No application data is sent or trusted, so verification is unnecessary.
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
-    context.set_alpn_protocols(["h2"])
     try:
-        with socket.create_connection((host, port), TIMEOUT_S) as plain:
-            _TlsSession(context, plain, host).begin()
-            return True
+        _is_greeted(host, port, context, listens=False)
     except OSError, ValueError:
         return False
+    return True
 
 
 def _why_not(host: str, port: int, security: Security) -> str | None:
@@ -176,17 +135,13 @@ def _why_not(host: str, port: int, security: Security) -> str | None:
     assert material is not None, "it is TLS"
     assert material.authorities is not None, "a client has them"
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.set_alpn_protocols(["h2"])
     try:
         context.load_verify_locations(cadata=material.authorities.decode("ascii", "ignore"))
         if security.cert is not None:
             # The key may have been replaced. Without a password, OpenSSL would prompt for one.
             context.load_cert_chain(security.cert, security.key, password="")
-        with socket.create_connection((host, port), TIMEOUT_S) as plain:
-            session = _TlsSession(context, plain, host)
-            session.begin()
-            # A gRPC server sends its preface to an accepted client and silently drops the others.
-            is_refused = not session.receives_data()
+        # A gRPC server sends its preface to an accepted client and silently drops the others.
+        is_refused = not _is_greeted(host, port, context, listens=True)
     except ssl.SSLCertVerificationError as error:
         return (
             f"its certificate is not trusted ({error.verify_message}); check tls_ca, and "

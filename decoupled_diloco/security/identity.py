@@ -16,7 +16,7 @@ from typing import Final, NamedTuple, Protocol
 from cryptography import x509
 from cryptography.x509.oid import NameOID
 
-from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.errors import DilocoError, Reason, invalid
 
 TRUST_DOMAIN: Final = "diloco"
 AUTHORIZATION: Final = "authorization"
@@ -144,10 +144,9 @@ def check_name(name: str) -> str:
         UsageError: CONFIG_INVALID.
     """
     if len(name) > _MAX_NAME or not _NAME.fullmatch(name):
-        raise UsageError(
-            Reason.CONFIG_INVALID,
+        raise invalid(
             f"name is {name[: _MAX_NAME + 1]!r}; certificates and tokens take at most {_MAX_NAME} "
-            "ASCII letters, digits, '-', '_' and '.'",
+            "ASCII letters, digits, '-', '_' and '.'"
         )
     return name
 
@@ -159,10 +158,9 @@ def check_site(site: str) -> str:
         UsageError: CONFIG_INVALID.
     """
     if len(site) > _MAX_SITE or not _NAME.fullmatch(site):
-        raise UsageError(
-            Reason.CONFIG_INVALID,
+        raise invalid(
             f"site is {site[: _MAX_SITE + 1]!r}; give 1 to {_MAX_SITE} ASCII letters, digits, '-', "
-            "'_' and '.', as in eu-west",
+            "'_' and '.', as in eu-west"
         )
     return site
 
@@ -183,10 +181,9 @@ def spiffe_id(role: Role, name: str) -> str:
 
 def parse_principal(text: str) -> tuple[Role, str] | None:
     """Parses ``role/name``; returns None if the text is malformed."""
-    word, slash, name = text.partition("/")
+    word, _, name = text.partition("/")
     try:
-        role = Role(word)
-        return (role, check_name(name)) if slash else None
+        return Role(word), check_name(name)
     except ValueError:
         return None
 
@@ -244,7 +241,9 @@ def identify(
     """
     if b"ssl" not in auth_context.get("transport_security_type", ()):
         return None
-    named = _of_certificate(auth_context)
+    # gRPC has verified the certificate. Its peer_uri would not do: it ends a URI at the first NUL.
+    pems = tuple(auth_context.get("x509_pem_cert", ()))
+    named = _of_certificate(pems[0]) if any(pems) else None
     if tokens is not None and (token := bearer_token(metadata)) is not None:
         shown = tokens.owner(token)
         if shown is None:
@@ -282,29 +281,9 @@ def require_learner(identity: Identity | None, learner_id: str) -> None:
     )
 
 
-def _of_certificate(auth_context: Mapping[str, Iterable[bytes]]) -> Identity | None:
-    """Returns the identity in the client certificate, which gRPC has verified, or None."""
-    pems = tuple(auth_context.get("x509_pem_cert", ()))
-    if not any(pems):
-        return None
-    # Not peer_uri of the context: there a URI ends with its first NUL.
-    uris, not_after, scope = _read(pems[0])
-    named = named_by(uris)
-    if named is None:
-        raise unauthenticated(
-            f"the certificate names no single {_PREFIX}<role>/<name>, its URIs are "
-            f"{[uri[:200] for uri in uris[:3]]}; issue one with `diloco certs issue`"
-        )
-    return Identity(*named, Proof.CERTIFICATE, not_after, scope)
-
-
 @functools.lru_cache(maxsize=4096)
-def _read(pem: bytes) -> tuple[tuple[str, ...], datetime, Scope]:
-    """The URIs of a certificate, until when it is valid in UTC, and its scope.
-
-    Raises:
-        DilocoError: UNAUTHENTICATED where its names cannot be read.
-    """
+def _of_certificate(pem: bytes) -> Identity:
+    """Returns the identity in a client's certificate. Raises DilocoError UNAUTHENTICATED."""
     try:
         parsed = x509.load_pem_x509_certificate(pem)
         names = parsed.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
@@ -313,7 +292,12 @@ def _read(pem: bytes) -> tuple[tuple[str, ...], datetime, Scope]:
         uris = []
     except (ValueError, x509.DuplicateExtension, x509.UnsupportedGeneralNameType) as error:
         raise unauthenticated(f"the names of the certificate cannot be read: {error}") from error
-    return tuple(uris), parsed.not_valid_after_utc, Scope.of(parsed)
+    if (named := named_by(uris)) is None:
+        raise unauthenticated(
+            f"the certificate names no single {_PREFIX}<role>/<name>, its URIs are "
+            f"{[uri[:200] for uri in uris[:3]]}; issue one with `diloco certs issue`"
+        )
+    return Identity(*named, Proof.CERTIFICATE, parsed.not_valid_after_utc, Scope.of(parsed))
 
 
 def unauthenticated(message: str) -> DilocoError:

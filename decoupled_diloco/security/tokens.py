@@ -5,17 +5,19 @@ The table holds only digests, so reading it does not reveal a usable token.
 
 import hashlib
 import hmac
+import re
 import secrets
 from pathlib import Path
 from typing import Final
 
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import invalid
 from decoupled_diloco.security.files import WatchedFiles
-from decoupled_diloco.security.identity import Role, parse_typed_principal, spiffe_id
+from decoupled_diloco.security.identity import Role, check_name, parse_typed_principal
 
 _MIN_CHARACTERS: Final = 32
 _MAX_CHARACTERS: Final = 512
 _RANDOM_BYTES: Final = 32
+_DIGEST: Final = re.compile(r"sha256:([0-9a-f]{64})", re.IGNORECASE | re.ASCII)
 
 Table = dict[bytes, tuple[Role, str]]
 
@@ -31,8 +33,7 @@ def table_line(role: Role, name: str, token: str) -> str:
     Raises:
         UsageError: CONFIG_INVALID for an invalid name.
     """
-    spiffe_id(role, name)
-    return f"{role}/{name} sha256:{hashlib.sha256(token.encode()).hexdigest()}\n"
+    return f"{role}/{check_name(name)} sha256:{hashlib.sha256(token.encode()).hexdigest()}\n"
 
 
 def read_token(content: bytes, path: Path) -> str:
@@ -44,10 +45,9 @@ def read_token(content: bytes, path: Path) -> str:
     text = content.decode("ascii", errors="replace").strip()
     is_token = all(c.isalnum() or c in "-._~+/=" for c in text) and text.isascii()
     if not is_token or not _MIN_CHARACTERS <= len(text) <= _MAX_CHARACTERS:
-        raise UsageError(
-            Reason.CONFIG_INVALID,
+        raise invalid(
             f"token_file {path} holds no token of {_MIN_CHARACTERS} to {_MAX_CHARACTERS} letters, "
-            "digits and -._~+/=; `diloco certs token` makes one",
+            "digits and -._~+/=; `diloco certs token` makes one"
         )
     return text
 
@@ -82,21 +82,15 @@ def _read_table(content: bytes, path: Path) -> Table:
         if not words:
             continue
         owner = parse_typed_principal(words[0])
-        kind, _, digest = (words[1] if len(words) == 2 else "").partition(":")
-        try:
-            key = bytes.fromhex(digest)
-        except ValueError:
-            key = b""
-        if owner is None or kind.lower() != "sha256" or len(key) != hashlib.sha256().digest_size:
-            raise UsageError(
-                Reason.CONFIG_INVALID,
+        digest = _DIGEST.fullmatch(" ".join(words[1:]))
+        if owner is None or digest is None:
+            raise invalid(
                 f"known_tokens {path}, line {number}: expected `role/name sha256:DIGEST`, as "
-                "`diloco certs token` prints it",
+                "`diloco certs token` prints it"
             )
-        if table.setdefault(key, owner) != owner:
-            raise UsageError(
-                Reason.CONFIG_INVALID,
+        if table.setdefault(key := bytes.fromhex(digest[1]), owner) != owner:
+            raise invalid(
                 f"known_tokens {path}, line {number}: the token already belongs to "
-                f"{'/'.join(table[key])}",
+                f"{'/'.join(table[key])}"
             )
     return table

@@ -11,8 +11,6 @@ from cryptography import x509
 from decoupled_diloco.telemetry.logs import ChangeLogger
 from decoupled_diloco.telemetry.metrics import MetricSpec, Sheet, gauge
 
-logger = logging.getLogger(__name__)
-
 SOON_SHARE: Final = 0.2
 """Fraction of the lifetime left at which to warn. Renewal is due at a third, so it has failed."""
 
@@ -50,27 +48,18 @@ class Validity(NamedTuple):
         lifetime = self.not_after - self.not_before
         return self.not_after - min(lifetime * SOON_SHARE, SOON_AT_MOST)
 
-
-class ExpiryWatch:
-    """Logs once when a certificate is about to expire, and once when it has expired."""
-
-    def __init__(self) -> None:
-        self._log = ChangeLogger(logger)
-
-    def look(self, validities: Mapping[Subject, Validity], now: datetime.datetime) -> None:
-        """Logs the certificates in use whose expiry state has changed by ``now``, UTC."""
-        for subject, validity in validities.items():
-            if now < validity.warn_at:
-                self._log.forget(subject)
-                continue
-            has_expired = now > validity.not_after
-            verb = "expired" if has_expired else "expires"
-            self._log.log(
-                subject,
-                f"{verb} on {validity.not_after:%Y-%m-%d %H:%M:%S} UTC",
-                f"{_WHICH[subject]}; replace the file; no restart is needed",
-                level=logging.ERROR if has_expired else logging.WARNING,
-            )
+    def warn(self, log: ChangeLogger, subject: Subject, now: datetime.datetime) -> None:
+        """Logs once when the certificate is about to expire, and once when it has expired."""
+        if now < self.warn_at:
+            log.forget(subject)
+            return
+        has_expired = now > self.not_after
+        log.log(
+            subject,
+            f"{'expired' if has_expired else 'expires'} on {self.not_after:%Y-%m-%d %H:%M:%S} UTC",
+            f"{_WHICH[subject]}; replace the file; no restart is needed",
+            level=logging.ERROR if has_expired else logging.WARNING,
+        )
 
 
 class ValidityMetrics:
@@ -101,8 +90,5 @@ class ValidityMetrics:
     def put(self, sheet: Sheet, validities: Mapping[Subject, Validity]) -> None:
         """Puts the values on a sheet that has these metrics."""
         for subject, validity in validities.items():
-            for spec, when in (
-                (self.expiry, validity.not_after),
-                (self.not_before, validity.not_before),
-            ):
-                sheet.put(spec.name, when.timestamp(), certificate=str(subject))
+            sheet.put(self.expiry.name, validity.not_after.timestamp(), certificate=subject)
+            sheet.put(self.not_before.name, validity.not_before.timestamp(), certificate=subject)

@@ -245,7 +245,7 @@ class BufferReceiver:
         if not data:
             raise malformed("an empty chunk of buffers")
         self._stager.add(chunk.offset_bytes, data)
-        if self._stager.num_bytes < header.payload_bytes:
+        if not self._stager.is_whole:
             return None
         payload = bytes(self._stager.finish())
         return BufferSet(

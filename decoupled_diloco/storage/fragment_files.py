@@ -17,12 +17,11 @@ import xxhash
 
 from decoupled_diloco import memory
 from decoupled_diloco.codecs import Payload, get_codec
-from decoupled_diloco.compat.stores import upgrade_entry_header
 from decoupled_diloco.errors import DilocoError
 from decoupled_diloco.kernels import bytes_of
 from decoupled_diloco.outer import FragmentState, OuterSettings, OuterStep
 from decoupled_diloco.outer.state import are_extra_names
-from decoupled_diloco.outer.step import Rule
+from decoupled_diloco.outer.step import Rule, Stepped
 from decoupled_diloco.outer_registry import BUILT_IN, MissingOptimizerError
 from decoupled_diloco.storage.store_format import LOG_FORMAT, seal, unseal
 from decoupled_diloco.values.versions import Version
@@ -149,7 +148,7 @@ class LogEntry:
             "gradient_checksum": self.checksum,
         }
         if step.rule is not None:
-            facts |= step.rule.facts()
+            facts |= {"rule": step.rule.optimizer, "numbers": dict(step.rule.numbers)}
         if len(step.gradient) >= MIN_DIRECT_BYTES:
             facts["padding"] = " " * (BLOCK_BYTES - len(seal({**facts, "padding": ""})))
         return seal(facts)
@@ -168,7 +167,7 @@ class LogEntry:
                 gradient_codec=get_codec(facts["gradient_codec"]),
                 optimizer=OuterSettings(**facts["optimizer"]),
                 update_codec=get_codec(facts["update_codec"]),
-                rule=Rule.parse(upgrade_entry_header(facts)),
+                rule=_rule_in(facts),
             )
             base = _version_from(facts["base"])
             result = _version_from(facts["result"])
@@ -177,28 +176,28 @@ class LogEntry:
             raise ValueError(f"it is not a log entry ({error})") from error
 
     def apply(self, state: FragmentState) -> FragmentState:
-        """Returns the state after this entry.
+        """Returns the state after this entry. Raises as `repeat`."""
+        return self.repeat(state).state
+
+    def repeat(self, state: FragmentState) -> Stepped:
+        """Takes the entry's step again.
 
         Raises:
-            ValueError: that is not its result.
+            ValueError: that does not give its result.
             MissingOptimizerError: this process lacks its optimizer, and the entry may be intact.
         """
         try:
-            after = self.step.apply(state).state
+            stepped = self.step.apply(state)
         except MissingOptimizerError:
             raise
         except DilocoError as error:
             raise ValueError(error.message) from error
-        if not after.is_version(self.result):
-            raise self.mismatch()
-        return after
-
-    def mismatch(self) -> ValueError:
-        """Returns the error for a step that does not give the entry's result."""
+        if stepped.state.is_version(self.result):
+            return stepped
         why = f"its outer step does not produce version {self.result}"
         if (rule := self.step.rule) is not None and rule.optimizer not in BUILT_IN:
             why += f", or the code of outer optimizer {rule.optimizer!r} differs from the writer's"
-        return ValueError(why)
+        raise ValueError(why)
 
 
 def read_entry(file: BufferedIOBase) -> LogEntry:
@@ -223,6 +222,15 @@ def _unseal(header: bytes) -> Mapping[str, Any]:
         return unseal(header, (LOG_FORMAT,))
     except DilocoError as error:
         raise ValueError(error.message) from error
+
+
+def _rule_in(facts: Mapping[str, Any]) -> Rule | None:
+    if "adam" in facts:  # Up to release 0.8.0, CGAD's numbers had a key of their own.
+        facts = {"rule": "cgad", "numbers": facts["adam"]}
+    if "rule" not in facts:
+        return None
+    numbers = {name: float(number) for name, number in dict(facts["numbers"]).items()}
+    return Rule(optimizer=str(facts["rule"]), numbers=numbers)
 
 
 def _version_to(version: Version) -> list[object]:

@@ -21,7 +21,7 @@ from concurrent.futures import FIRST_COMPLETED, Future, wait
 from pathlib import Path
 from typing import Any, Final
 
-from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.errors import DilocoError, Reason, UsageError, invalid
 from decoupled_diloco.threads import Thread
 from decoupled_diloco.values.urls import Url
 
@@ -140,13 +140,10 @@ def require_backend(url: Url) -> None:
         fsspec.get_filesystem_class(url.scheme)
     except ImportError as error:
         remedy = "pip install s3fs" if url.scheme in _S3 else str(error)
-        raise UsageError(
-            Reason.CONFIG_INVALID, f"{url} needs a Python package that is missing: {remedy}"
-        ) from error
+        raise invalid(f"{url} needs a Python package that is missing: {remedy}") from error
     except ValueError as error:
-        raise UsageError(
-            Reason.CONFIG_INVALID,
-            f"{url} has the unknown scheme {url.scheme!r}; use one of fsspec's, such as s3 or gs",
+        raise invalid(
+            f"{url} has the unknown scheme {url.scheme!r}; use one of fsspec's, such as s3 or gs"
         ) from error
 
 
@@ -187,7 +184,7 @@ def _probe(folder: Url) -> None:
     stored = read(probe)
     remove([probe])
     if stored != content:
-        raise UsageError(Reason.CONFIG_INVALID, _changed(folder), path=folder)
+        raise invalid(_changed(folder), path=folder)
 
 
 def _changed(url: Url) -> str:
@@ -465,17 +462,17 @@ def _explained(error: Exception, url: Url, doing: str) -> DilocoError:
     kinds = {cls.__name__ for cls in type(error).__mro__}
     if kinds & _NO_CREDENTIALS:
         remedy = "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or AWS_PROFILE"
-        return UsageError(Reason.CONFIG_INVALID, f"{failed}; {remedy}", path=url)
+        return invalid(f"{failed}; {remedy}", path=url)
     if isinstance(error, PermissionError):
         remedy = "check the credentials, and that they may list, read, write and delete there"
         return UsageError(Reason.PERMISSION_DENIED, f"{failed}; {remedy}", path=url)
     if _lacks_bucket(error) or "ParamValidationError" in kinds:
         remedy = "create the bucket or correct the URL"
-        return UsageError(Reason.CONFIG_INVALID, f"{failed}; {remedy}", path=url)
+        return invalid(f"{failed}; {remedy}", path=url)
     endpoint = "AWS_ENDPOINT_URL" if is_s3 else "the server's address"
     if isinstance(error, ValueError) and why.startswith("Invalid endpoint"):
         remedy = f"write {endpoint} like https://host:port"
-        return UsageError(Reason.CONFIG_INVALID, f"{failed}; {remedy}", path=url)
+        return invalid(f"{failed}; {remedy}", path=url)
     if kinds & _UNREACHABLE:
         remedy = f"check {endpoint}, and that the network allows this process to reach it"
         return DilocoError(Reason.UNAVAILABLE, f"{failed}; {remedy}", path=url)

@@ -153,9 +153,7 @@ def apply_file(file: RangeFile, content: BufferedIOBase, before: Rebuilt | None)
     base = Position.of(entry.base)
     if before is None or (before.position, file.position) != (base, Position.of(entry.result)):
         raise ValueError("it belongs to other versions")
-    state, update, _ = entry.step.apply(before.state)
-    if not state.is_version(entry.result):
-        raise entry.mismatch()
+    state, update, _ = entry.repeat(before.state)
     return Rebuilt(file.position, state, base, entry.step, update)
 
 

@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import Any, Final
 
 from decoupled_diloco import presence
-from decoupled_diloco.compat.stores import stores_near
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.storage import objects
 from decoupled_diloco.storage.store_format import RUN_FILE, STORES_OF_A_RUN, seal, unseal
@@ -107,7 +106,9 @@ def description_file(snapshot: Path) -> Path:
     Raises:
         UsageError: RUN_NOT_FOUND if neither the snapshot nor a store beside it has one.
     """
-    for folder in (snapshot, *stores_near(snapshot, STORES_OF_A_RUN)):
+    # A snapshot of release 0.1.0 has none. Its parent lies inside its store, or next to it.
+    above = snapshot.resolve().parent.parent
+    for folder in (snapshot, above, *(above / name for name in STORES_OF_A_RUN)):
         if presence.is_file(folder / RUN_FILE):
             return folder / RUN_FILE
     raise UsageError(

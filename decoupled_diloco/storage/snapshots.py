@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, Self
 
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import UsageError, invalid
 from decoupled_diloco.files import fsync_path, storage_errors
 from decoupled_diloco.storage import objects, store_format
 from decoupled_diloco.storage.named_files import NAMED_FILE
@@ -75,9 +75,8 @@ class SnapshotName:
         """
         match = _NAME.fullmatch(text)
         if match is None or str(name := cls(int(match[1]), int(match[2]))) != text:
-            raise UsageError(
-                Reason.CONFIG_INVALID,
-                f"{text[:40]!r} is not a snapshot name; use TERM.GLOBAL_STEP, such as 1.200",
+            raise invalid(
+                f"{text[:40]!r} is not a snapshot name; use TERM.GLOBAL_STEP, such as 1.200"
             )
         return name
 

@@ -6,8 +6,10 @@ import re
 from collections.abc import Mapping
 from typing import Any, Final
 
+import msgspec
+
 from decoupled_diloco.errors import DilocoError, Reason
-from decoupled_diloco.layout import Layout, Role, Strategy, TensorSpec, build_layout
+from decoupled_diloco.layout import Layout, Strategy, TensorSpec, build_layout
 from decoupled_diloco.values.canonical import canonical_object
 
 STORE_FORMAT: Final = 1
@@ -118,16 +120,10 @@ def described_tensors(layout: Mapping[str, Any]) -> list[TensorSpec]:
     Raises:
         KeyError, TypeError, ValueError: where the entry is malformed.
     """
-    return [
-        TensorSpec(
-            name=tensor["name"],
-            shape=tuple(tensor["shape"]),
-            dtype=tensor["dtype"],
-            role=Role(tensor["role"]),
-            aliases=tuple(tensor["aliases"]),
-        )
-        for tensor in layout["tensors"]
-    ]
+    try:
+        return msgspec.convert(layout["tensors"], list[TensorSpec])
+    except msgspec.ValidationError as error:
+        raise ValueError(str(error)) from error
 
 
 def described_layout(layout: Mapping[str, Any]) -> Layout:

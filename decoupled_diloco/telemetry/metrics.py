@@ -12,14 +12,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final
 
-from prometheus_client import Histogram
-from prometheus_client.core import (
-    CounterMetricFamily,
-    GaugeMetricFamily,
-    HistogramMetricFamily,
-    Metric,
-    SummaryMetricFamily,
-)
+from prometheus_client import Histogram, Metric
 
 PREFIX: Final = "diloco_"
 
@@ -31,14 +24,6 @@ class Kind(StrEnum):
     GAUGE = "gauge"
     HISTOGRAM = "histogram"
     SUMMARY = "summary"
-
-
-_FAMILIES: Final = {
-    Kind.COUNTER: CounterMetricFamily,
-    Kind.GAUGE: GaugeMetricFamily,
-    Kind.HISTOGRAM: HistogramMetricFamily,
-    Kind.SUMMARY: SummaryMetricFamily,
-}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -94,22 +79,20 @@ class Sheet:
     def __init__(self, specs: Iterable[MetricSpec], **constant: str) -> None:
         self._constant = constant
         self._specs = {spec.name: spec for spec in specs}
-        self._families: dict[str, Metric] = {}
-        for spec in self._specs.values():
-            labels = [*(self._constant if spec is not BUILD_INFO else ()), *spec.labels]
-            self._families[spec.name] = _FAMILIES[spec.kind](spec.name, spec.text, labels=labels)
+        # The format names a counter's family without the ending of its samples.
+        self._families = {
+            name: Metric(name.removesuffix("_total"), spec.text, spec.kind.value)
+            for name, spec in self._specs.items()
+        }
 
     def put(self, name: str, value: float, **labels: str) -> None:
         """Puts the value of a counter or a gauge."""
-        family = self._families[name]
-        assert isinstance(family, CounterMetricFamily | GaugeMetricFamily), name
-        family.add_metric(self._values(name, labels), float(value))
+        self._families[name].add_sample(name, self._labelled(name, labels), float(value))
 
     def summary(self, name: str, *, count: float, total: float, **labels: str) -> None:
         """Sets the count and sum of a summary."""
-        family = self._families[name]
-        assert isinstance(family, SummaryMetricFamily), name
-        family.add_metric(self._values(name, labels), int(count), float(total))
+        for part, value in (("_count", int(count)), ("_sum", float(total))):
+            self._families[name].add_sample(name + part, self._labelled(name, labels), value)
 
     def histogram(self, name: str, histogram: Histogram) -> None:
         """Puts the state of a histogram."""
@@ -120,23 +103,17 @@ class Sheet:
 
     def build_info(self, component: str) -> None:
         """Sets the build information of this process."""
-        self.put(
-            BUILD_INFO.name,
-            1,
-            component=component,
-            version=version(),
-            python=platform.python_version(),
-        )
+        labels = {"component": component, "version": version(), "python": platform.python_version()}
+        self._families[BUILD_INFO.name].add_sample(BUILD_INFO.name, labels, 1.0)
 
     def families(self) -> list[Metric]:
         """Everything, in the order of the table."""
         return list(self._families.values())
 
-    def _values(self, name: str, labels: dict[str, str]) -> list[str]:
-        spec = self._specs[name]
-        assert len(labels) == len(spec.labels), f"{name} has labels {spec.labels}"
-        values = [labels[x] for x in spec.labels]
-        return [*self._constant.values(), *values] if spec is not BUILD_INFO else values
+    def _labelled(self, name: str, labels: dict[str, str]) -> dict[str, str]:
+        declared = self._specs[name].labels
+        assert labels.keys() == set(declared), f"{name} has labels {declared}"
+        return self._constant | labels
 
 
 @functools.cache

@@ -16,9 +16,11 @@ import msgspec
 MAX_PROBLEMS: Final = 5
 """Unreadable lines that are named for each journal. The others are only counted."""
 
-_UNREADABLE: Final = (
-    msgspec.ValidationError, ValueError, TypeError, KeyError, RecursionError, OverflowError,
+UNREADABLE: Final = (
+    msgspec.ValidationError, ValueError, TypeError, KeyError, AttributeError, RecursionError,
+    OverflowError,
 )  # fmt: skip
+"""What a misplaced value in JSON can cause."""
 
 Finite = Annotated[float, msgspec.Meta(ge=-sys.float_info.max, le=sys.float_info.max)]
 """A number whose line counts as unreadable if it is NaN or infinite."""
@@ -238,7 +240,7 @@ def parse_lines(lines: Iterable[Line], process: str, process_run: int = 0) -> Re
                 rest = {key: value for key, value in values.items() if key not in {"kind", "time"}}
                 records.marks.append(msgspec.convert(values | {"values": rest}, Mark))
                 process_run += kind == "start"
-        except _UNREADABLE:
+        except UNREADABLE:
             if line.text.endswith("\n"):
                 records.num_unreadable += 1
                 if len(records.problems) < MAX_PROBLEMS:

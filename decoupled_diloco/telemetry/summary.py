@@ -4,7 +4,6 @@ The writer of a journal folds old segments into ``NAME.summary`` and removes the
 further lines in the same way, so neither disk nor memory grows with the steps and rounds of a run.
 """
 
-import dataclasses
 import json
 import os
 from collections import Counter
@@ -20,6 +19,7 @@ import msgspec
 from decoupled_diloco.telemetry.blocks import EvaluationBlock, RoundBlock, StepBlock, condensed
 from decoupled_diloco.telemetry.records import (
     MAX_PROBLEMS,
+    UNREADABLE,
     Line,
     Mark,
     Step,
@@ -149,7 +149,7 @@ class Summary:
 
     def to_json(self) -> str:
         """Returns the content of the summary's file."""
-        return json.dumps({"format": FORMAT, **_fields_of(self)}, default=_fields_of)
+        return json.dumps({"format": FORMAT, **msgspec.to_builtins(self)})
 
     @classmethod
     def from_json(cls, text: str) -> Self:
@@ -158,10 +158,6 @@ class Summary:
         if values.pop("format") != FORMAT:
             raise ValueError("it has an unknown format")
         return msgspec.convert(values, cls, str_keys=True, dec_hook=read_counter)
-
-
-def _fields_of(value: Any) -> dict[str, object]:  # noqa: ANN401 - any of the dataclasses
-    return {part.name: getattr(value, part.name) for part in dataclasses.fields(value)}
 
 
 def read_counter(kind: type, value: object) -> Counter[Any]:
@@ -231,13 +227,6 @@ def _load(journal: Path) -> Summary:
         return Summary.from_json(path.read_text(encoding="utf-8"))
     except FileNotFoundError:
         return Summary()
-    except (
-        msgspec.ValidationError,
-        ValueError,
-        TypeError,
-        KeyError,
-        AttributeError,
-        RecursionError,
-    ):
+    except UNREADABLE:
         problem = f"{path.name} cannot be read, so the figures omit the beginning of the run"
         return Summary(problems=[problem], num_unreadable=1)

@@ -7,7 +7,7 @@ from functools import reduce
 from itertools import groupby
 from typing import Final, NamedTuple
 
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import invalid
 
 MAX_NAMES: Final = 512
 """The most names of evaluations in one run."""
@@ -157,10 +157,9 @@ def check_names(names: Collection[object]) -> None:
     for name in names:
         is_text = isinstance(name, str) and name.strip() and name.isprintable()
         if not is_text or len(str(name)) > MAX_NAME_LENGTH:
-            raise UsageError(
-                Reason.CONFIG_INVALID,
+            raise invalid(
                 f"{ascii(name)[: 2 * MAX_NAME_LENGTH]} cannot name an evaluation; use 1 to "
-                f"{MAX_NAME_LENGTH} printable characters",
+                f"{MAX_NAME_LENGTH} printable characters"
             )
 
 

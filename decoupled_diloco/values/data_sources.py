@@ -6,7 +6,7 @@ from dataclasses import dataclass, fields, replace
 from itertools import pairwise
 from typing import Any, Final
 
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import conflict
 from decoupled_diloco.values.counts import MAX_COUNT
 
 UNNAMED: Final = ""
@@ -222,8 +222,7 @@ def check_num_sources(names: Iterable[str]) -> None:
     """Raises ``CONFIG_CONFLICT`` if a run cannot have sources with all these names."""
     count = len(set(names) - {UNNAMED})
     if count > MAX_SOURCES:
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
+        raise conflict(
             f"the run would have {count} data sources, and the limit is {MAX_SOURCES}; join "
-            "several data sets into one source",
+            "several data sets into one source"
         )

@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import invalid
 
 FINGERPRINTS_KEY: Final = "fingerprints"
 """Their key in a run's description."""
@@ -41,11 +41,10 @@ def check_fingerprints(fingerprints: object) -> dict[str, str]:
         texts = (*fingerprints.keys(), *fingerprints.values())
         if all(map(_is_short_text, texts)) and "" not in fingerprints:
             return dict(fingerprints)
-    raise UsageError(
-        Reason.CONFIG_INVALID,
+    raise invalid(
         f"fingerprints must map at most {_MAX_COUNT} names to printable texts of at most "
         f'{_MAX_CHARACTERS} characters, as in {{"tokenizer": "gpt2"}}; pass the hex digest of '
-        "anything else",
+        "anything else"
     )
 
 

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import invalid
 
 # One slash is enough, so that a URL that went through `Path` is not taken for a directory.
 _SCHEME: Final = re.compile(r"[A-Za-z][A-Za-z0-9+-]+:/")
@@ -43,7 +43,7 @@ class Url:
         else:
             object.__setattr__(self, "text", text.rstrip("/"))
             return
-        raise UsageError(Reason.CONFIG_INVALID, problem)
+        raise invalid(problem)
 
     def __str__(self) -> str:
         return self.text

@@ -35,15 +35,10 @@ class DigestKind(Enum):
         return DigestKind.XXH3 if digest.endswith(_XXH3_MARK) else DigestKind.SHA256
 
 
-def slab_digest(data: memoryview) -> bytes:
-    """Returns the digest of one slab, for `digest_of_slabs`."""
-    return xxhash.xxh3_128_digest(data)
-
-
 def slab_digests(data: memoryview) -> list[bytes]:
     """Returns the digest of each slab of a published copy, given as the bytes of fp32."""
     size = 4 * SLAB
-    return [slab_digest(data[at : at + size]) for at in range(0, len(data), size)]
+    return [xxhash.xxh3_128_digest(data[at : at + size]) for at in range(0, len(data), size)]
 
 
 def digest_of_slabs(digests: Iterable[bytes]) -> bytes:

@@ -6,7 +6,9 @@ from collections.abc import Iterator
 from itertools import pairwise
 from pathlib import Path
 
-from decoupled_diloco.config.fields import check_native, settings_of
+import msgspec
+
+from decoupled_diloco.config.fields import settings_of
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.outer_registry import MissingOptimizerError
 from decoupled_diloco.settings import RunSettings
@@ -116,12 +118,11 @@ def settings_in(term: TapeTerm) -> RunSettings:
         values = dict(json.loads(term.settings_json))
         known = [x for x in settings_of(RunSettings) if x.name in values]
         for setting in known:
-            if not (setting.kind is float and type(values[setting.name]) is float):
-                check_native(setting, values[setting.name], setting.name)
+            msgspec.convert(values[setting.name], setting.kind)
         return RunSettings(**{**FORMER_VALUES, **{x.name: values[x.name] for x in known}})
     except MissingOptimizerError:
         raise
-    except (ValueError, TypeError, RecursionError, UsageError) as error:
+    except (ValueError, TypeError, RecursionError, msgspec.ValidationError) as error:
         raise DilocoError(
             Reason.TAPE_CORRUPT,
             f"the settings of term {term.term} cannot be read ({error}); take another copy",

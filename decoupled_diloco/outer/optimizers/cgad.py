@@ -7,7 +7,7 @@ from typing import ClassVar, Final
 import numpy as np
 
 from decoupled_diloco import memory
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import conflict
 from decoupled_diloco.kernels import Floats, backend
 from decoupled_diloco.outer.optimizer import Moments, OuterOptimizer, OuterSettings, Push
 from decoupled_diloco.outer.state import FragmentState
@@ -34,10 +34,9 @@ class Cgad(OuterOptimizer):
     def check(cls, run: RunSettings) -> None:
         """See `OuterOptimizer`."""
         if run.outer_learning_rate > _MAX_RATE:
-            raise UsageError(
-                Reason.CONFIG_CONFLICT,
+            raise conflict(
                 f"outer_learning_rate is {run.outer_learning_rate}, and cgad moves every weight "
-                f"by about that much in each merge; give at most {_MAX_RATE}, such as 0.001",
+                f"by about that much in each merge; give at most {_MAX_RATE}, such as 0.001"
             )
 
     def push(self, push: Push, momentum: Floats) -> Push:

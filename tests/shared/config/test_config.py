@@ -43,11 +43,6 @@ class Wheels:
     diameter: int = option(17)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class PendingPush:
-    train: str = field(metadata={"help": "which train"})
-
-
 def load(text=None, *, tmp_path=None, flags=None, environ=None, section="engine", cls=Engine, **kw):
     file = None
     if text is not None:
@@ -206,13 +201,6 @@ def test_one_file_serves_several_dataclasses(tmp_path):
     assert (engine.value.cylinders, wheels.value.diameter) == (6, 19)
 
 
-def test_without_a_section_the_top_level_of_the_file_is_read(tmp_path):
-    loaded = load("cylinders = 6\n", tmp_path=tmp_path, section=None)
-    assert loaded.value.cylinders == 6
-    error = refusal("cilinders = 6\n", tmp_path=tmp_path, section=None)
-    assert "did you mean cylinders?" in error.message
-
-
 def test_a_section_that_is_no_table_is_refused(tmp_path):
     assert refusal("engine = 3\n", tmp_path=tmp_path).reason is Reason.CONFIG_INVALID
 
@@ -238,14 +226,6 @@ def test_a_file_that_is_not_there_or_is_a_folder_is_refused(tmp_path, name):
     with pytest.raises(UsageError, match="cannot be read") as caught:
         load_settings(Engine, flags={}, environ={}, file=tmp_path / name, section="engine")
     assert caught.value.reason is Reason.CONFIG_INVALID
-
-
-def test_a_required_setting_that_is_missing_is_refused_with_every_way_to_give_it():
-    error = refusal(cls=PendingPush, section="ticket")
-    assert error.reason is Reason.CONFIG_INVALID
-    for way in ("--train", "DILOCO_TRAIN", "[ticket] train"):
-        assert way in error.message
-    assert load(cls=PendingPush, section="ticket", flags={"train": "late"}).value.train == "late"
 
 
 def test_a_refusal_by_the_dataclass_says_where_the_value_came_from():

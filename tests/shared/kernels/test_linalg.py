@@ -30,7 +30,7 @@ def test_a_gram_matrix_is_added_to_the_lower_triangle(shape, order):
     expected = total - 0.5 * np.tril(gram)
     linalg.add_gram(matrix, -0.5, total)
     np.testing.assert_allclose(total, expected, atol=1e-4)
-    np.testing.assert_allclose(linalg.gram(matrix), gram, atol=1e-4)
+    np.testing.assert_allclose(linalg.product(matrix, matrix.T), gram, atol=1e-4)
 
 
 @each_shape
@@ -47,7 +47,8 @@ def test_a_matrix_is_multiplied_by_a_triangle(shape, order, transposed):
 
 @pytest.mark.parametrize("size", [1, 4, 5, 67])
 def test_the_inverse_factor_is_that_of_cholesky(size):
-    matrix = linalg.gram(view(size, 3 * size))
+    wide = view(size, 3 * size)
+    matrix = linalg.product(wide, wide.T)
     expected = np.linalg.inv(np.linalg.cholesky(np.float64(matrix)))
     linalg.invert_factor(matrix)
     np.testing.assert_allclose(np.tril(matrix), expected, atol=1e-5)
