@@ -1,5 +1,6 @@
 """Step reports. Reports that have not been sent yet are merged into one."""
 
+from dataclasses import replace
 from typing import NamedTuple
 
 from decoupled_diloco.values.data_sources import LeasePlaces
@@ -71,13 +72,11 @@ def merge_reports(older: StepReport | None, newer: StepReport) -> StepReport:
     def mean(a: float, b: float) -> float:
         return (a * older.num_steps + b * newer.num_steps) / num_steps
 
-    return StepReport(
-        local_step=newer.local_step,
+    return replace(
+        newer,
         num_steps=num_steps,
         num_tokens=older.num_tokens + newer.num_tokens,
         loss=older.loss if newer.loss is None else newer.loss,
         step_s=mean(older.step_s, newer.step_s),
         overhead_s=mean(older.overhead_s, newer.overhead_s),
-        applied=newer.applied,
-        data_places=newer.data_places,
     )

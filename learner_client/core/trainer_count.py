@@ -170,40 +170,6 @@ def role_of(recorded: Count, start: Start) -> Finding:
     A script may run several trainers in turn, and each is a *stage*. After a restart it begins with
     the first again, while the run has recorded the count of the last that trained.
     """
-    proven = _proven_role(recorded, start)
-    likely = proven if start.is_stage_stated else _likely_role(recorded, start, proven.role)
-    return proven if likely.role is proven.role else likely
-
-
-def _likely_role(recorded: Count, start: Start, proven: Role) -> Finding:
-    """Returns the likeliest role of a trainer whose stage the script has not stated."""
-    own = start.own
-    if recorded.is_past(own):  # The record is of a later stage of the same script.
-        is_recorded_one = start.data is Data.LATEST and not recorded.is_shifted
-        is_untrained = start.data is Data.NEW and recorded.stage - own.stage <= _KNOWN_STAGES
-        if is_recorded_one or is_untrained:
-            return Finding(proven)
-        return Finding(
-            Role.PASSED,
-            f"the script's trainer number {own.stage + 1} takes no step, because number "
-            f"{recorded.stage + 1} had begun before the restart",
-        )
-    if own.stage < recorded.stage and recorded.is_complete:
-        return Finding(Role.OTHER, _counts_again(recorded, "it seems to be of another script"))
-    if own.stage != recorded.stage or own.step:
-        return Finding(proven)
-    if start.data not in (Data.NEW, Data.EARLIER):
-        return Finding(proven)
-    if recorded.is_complete or (recorded.limit != own.limit and start.counts_epochs):
-        return Finding(proven)
-    # Data that is only drawn in another order must not start the count again.
-    return Finding(
-        Role.SAME, f"the trainer continues at step {recorded.step:,}, although it has other data"
-    )
-
-
-def _proven_role(recorded: Count, start: Start) -> Finding:
-    """Returns a trainer's role, as far as the script has stated it or its data proves it."""
     own = start.own
     if own.stage > recorded.stage:
         return Finding(Role.OTHER)
@@ -214,7 +180,11 @@ def _proven_role(recorded: Count, start: Start) -> Finding:
     if start.data in (Data.NEW, Data.EARLIER):
         if own.step:  # The trainer's checkpoint says that it continues.
             return Finding(Role.OTHER if recorded.is_complete else Role.SAME)
-        return Finding(Role.OTHER, _counts_again(recorded, "it has other data"))
+        if recorded.is_complete or (recorded.limit != own.limit and start.counts_epochs):
+            return Finding(Role.OTHER, _counts_again(recorded, "it has other data"))
+        # Data that is only drawn in another order must not start the count again.
+        doubt = f"the trainer continues at step {recorded.step:,}, although it has other data"
+        return Finding(Role.SAME, doubt)
     is_other_plan = (own.limit, own.epoch_steps) != (recorded.limit, recorded.epoch_steps)
     is_complete = not own.step and _moved(recorded, start).is_complete
     if is_complete and (start.may_repeat or is_other_plan):
@@ -230,15 +200,23 @@ def _role_before(recorded: Count, start: Start) -> Finding:
     own = start.own
     data = start.data
     has_same_limit = own.limit == recorded.limit
-    if recorded.is_past(own) and data is Data.EARLIER:
-        # Between two stages, the next one may be meant to read earlier data again.
-        doubt = "the trainer takes no step, because an earlier one has trained its data"
-        return Finding(Role.PASSED, doubt if recorded.is_complete else "")
     # A count is shifted if an earlier stage has read the same data.
-    if data is Data.LATEST and has_same_limit and not recorded.is_shifted:
+    has_recorded_data = data is Data.LATEST and not recorded.is_shifted
+    if has_recorded_data and has_same_limit:
+        if recorded.is_complete and not recorded.is_past(own):
+            return Finding(Role.OTHER, _counts_again(recorded, "it seems to be of another script"))
         return Finding(Role.SAME)
-    if data is Data.LATEST and not has_same_limit and recorded.is_past(own) and recorded.is_shifted:
-        return Finding(Role.PASSED)
+    is_untrained = data is Data.NEW and recorded.stage - own.stage <= _KNOWN_STAGES
+    if recorded.is_past(own) and not (has_recorded_data or is_untrained):
+        if data is Data.EARLIER:
+            # Between two stages, the next one may be meant to read earlier data again.
+            doubt = "the trainer takes no step, because an earlier one has trained its data"
+            return Finding(Role.PASSED, doubt if recorded.is_complete else "")
+        doubt = (
+            f"the script's trainer number {own.stage + 1} takes no step, because number "
+            f"{recorded.stage + 1} had begun before the restart"
+        )
+        return Finding(Role.PASSED, "" if data is Data.LATEST and not has_same_limit else doubt)
     if has_same_limit and not recorded.is_complete and data not in (Data.NEW, Data.EARLIER):
         return Finding(
             Role.SAME,

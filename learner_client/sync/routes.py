@@ -16,7 +16,7 @@ from collections.abc import AsyncGenerator, Callable, Hashable, Sequence
 from contextlib import aclosing, nullcontext
 from dataclasses import dataclass
 from functools import partial
-from typing import Final, NamedTuple
+from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import MAX_SHARDS, Range
@@ -54,22 +54,17 @@ _TRANSIENT: Final = frozenset({Reason.UNAVAILABLE, Reason.TRUNCATED, Reason.TOO_
 _STALLED: Final = (Reason.TOO_LATE, Reason.NO_PROGRESS)
 
 
-class _Stripings(NamedTuple):
-    """The stripes that a range may have on each of its two routes."""
-
-    to_shard: Striping
-    to_leader: Striping
-
-    @classmethod
-    def of(cls, address: str, num_shards: int, *, may_stripe: bool, is_part: bool) -> _Stripings:
-        if not may_stripe:
-            return cls(UNSTRIPED, UNSTRIPED)
-        if not address:  # The leader holds the range itself.
-            return cls(DIRECT, DIRECT)
-        # If all ranges fall back on the leader at once, they share its limit on stripes. An
-        # island's part may get no stripe, because the ranks have many connections anyway.
-        most = max(MAX_CONNECTIONS // num_shards, 0 if is_part else 1)
-        return cls(to_shard=DIRECT, to_leader=Striping(most))
+def _choose_stripings(
+    address: str, num_shards: int, *, may_stripe: bool, is_part: bool
+) -> tuple[Striping, Striping]:
+    """Returns the stripes that a range may have on its way to its shard, and to the leader."""
+    if not may_stripe:
+        return UNSTRIPED, UNSTRIPED
+    if not address:  # The leader holds the range itself.
+        return DIRECT, DIRECT
+    # If all ranges fall back on the leader at once, they share its limit on stripes. An island's
+    # part may get no stripe, because the ranks have many connections anyway.
+    return DIRECT, Striping(max(MAX_CONNECTIONS // num_shards, 0 if is_part else 1))
 
 
 @dataclass(slots=True)
@@ -204,7 +199,7 @@ class Routes:
         )
         offset = 0
         num_leader_failures = 0
-        stripings = _Stripings.of(
+        to_shard, to_leader = _choose_stripings(
             part.address, part.num_shards, may_stripe=part.may_stripe, is_part=part.part is not None
         )
         check = partial(self._check_stalled_route, part.address, upload)
@@ -212,7 +207,7 @@ class Routes:
         while True:
             try:
                 calls = direct or self._leader
-                striping = stripings.to_shard if direct else stripings.to_leader
+                striping = to_shard if direct else to_leader
                 async with while_reachable(check, PATIENCE_S) if direct else nullcontext():
                     response = await send(
                         calls, header, part.payload, offset, striping=striping, upload=upload
@@ -326,11 +321,13 @@ class Routes:
             request.range.stop = part.stop
         shards = header.shard_addresses
         address = shards[part.shard] if shards else ""
-        stripings = _Stripings.of(address, len(shards), may_stripe=may_stripe, is_part=is_part)
+        to_shard, to_leader = _choose_stripings(
+            address, len(shards), may_stripe=may_stripe, is_part=is_part
+        )
         while True:
             if (direct := await self._reach(address)) is not None:
                 try:
-                    return await self._receive(direct, stripings.to_shard, part, request)
+                    return await self._receive(direct, to_shard, part, request)
                 except DilocoError as error:
                     if error.reason is Reason.STALE_BASE:  # The update is outdated.
                         raise
@@ -338,7 +335,7 @@ class Routes:
                         continue  # The shard is fine, and the retry avoids the failed stripe.
                     self._start_probe(address)
             try:
-                return await self._receive(self._leader, stripings.to_leader, part, request)
+                return await self._receive(self._leader, to_leader, part, request)
             except DilocoError as error:
                 if error.reason not in _TRANSIENT:
                     raise

@@ -391,16 +391,14 @@ class Worker:
                 yield notice
             report = self._exchange.take_report()
             if report is not None:
-                is_sent = False
                 step = self._link.encode_report(report)
                 notes.add(step, self._exchange.signals.loaders)
                 try:
                     yield pb.ReportRequest(inner_step=step)
-                    is_sent = True
-                finally:
-                    if not is_sent:
-                        self._exchange.give_back(report)
-                        self._wake.set()
+                except BaseException:  # The stream has closed, and has not sent it.
+                    self._exchange.give_back(report)
+                    self._wake.set()
+                    raise
                 due_at = self._runtime.clock() + interval_s
                 continue
             try:
