@@ -306,7 +306,7 @@ class Participant(ABC):
             self._step(num_tokens, loss, num_samples)
         except DilocoError as error:  # A trainer's callback may never call __exit__.
             if self._session is not None:
-                self._session.record_error(error)
+                self._session.journal.on_error(error)
             raise
 
     def record_loss(self, loss: float | torch.Tensor) -> None:
@@ -326,8 +326,8 @@ class Participant(ABC):
         does not get it; an `Evaluator` measures the shared model there. Only the value of rank 0
         counts. Call it inside the ``with`` block.
         """
-        if self._session is not None:
-            self._session.record_held_out_loss(float(loss))
+        if (session := self._session) is not None:
+            session.journal.write("evaluation", global_step=self.global_step, loss=float(loss))
 
     def record_learning_rate(self, rate: float) -> None:
         """Sets the learning rate that inner steps report from now on, for warnings and plots.
@@ -955,7 +955,7 @@ class Participant(ABC):
         if is_own_failure(error) and not termination.is_requested():
             self._note_failure()
         if self._session is not None:
-            self._session.record_error(error)
+            self._session.journal.on_error(error)
             if isinstance(error, Exception):
                 self._session.states.skip_last_checkpoint()
         return termination.reason_for_leaving(kind, error)
@@ -1011,7 +1011,7 @@ def _refuse_new_script(session: Session) -> None:
             "run_id and store, raise the run's length or the script's epochs, or get the old model "
             "with `diloco export`",
         )
-        session.record_error(error)
+        session.journal.on_error(error)
         raise error
 
 

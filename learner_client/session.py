@@ -79,6 +79,7 @@ class Session:
 
     Attributes:
         states: saves and restores the training state.
+        journal: gets the library's errors too, because the launcher reads them there.
         module: the model, or rank 0's part of it; None for other ``Parameters``.
         frozen: the frozen parameters, as they were at the join.
 
@@ -119,12 +120,12 @@ class Session:
         self._progress_lines = ProgressLines()
         # A journal that is given as a path is opened at the join.
         given = options.journal
-        self._journal = given if isinstance(given, LearnerJournal) else LearnerJournal(None)
+        self.journal = given if isinstance(given, LearnerJournal) else LearnerJournal(None)
         self._script = script_digest((name, str(address)))
         self._tokens_per_step = tokens_per_step
         self.exchange = exchange = (LocalExchange if options.is_local else Exchange)(
             name,
-            on_change=lambda change: self._journal.on_change(change),  # noqa: PLW0108
+            on_change=lambda change: self.journal.on_change(change),  # noqa: PLW0108
             is_divided=isinstance(parameters, DividedModel),
         )
         self.data = data = _create_leased_data(exchange)
@@ -150,7 +151,7 @@ class Session:
                 security=security,
                 connect=options._connect,
                 runtime=self._runtime,
-                on_move=lambda move: self._journal.on_move(move),  # noqa: PLW0108
+                on_move=lambda move: self.journal.on_move(move),  # noqa: PLW0108
                 connections=options.connections or 0,
             )
 
@@ -192,8 +193,8 @@ class Session:
             fault_points.arm(environ)  # For `diloco chaos run`.
         with contextlib.ExitStack() as opened:
             if isinstance(options.journal, str | Path):
-                self._journal = LearnerJournal(Path(options.journal))
-                opened.callback(self._journal.close)
+                self.journal = LearnerJournal(Path(options.journal))
+                opened.callback(self.journal.close)
             insecure = self._security.insecure or options.client.is_page_open
             opened.enter_context(
                 serve_metrics(options.metrics_address, self.metrics, insecure=insecure)
@@ -237,7 +238,7 @@ class Session:
             self.close("gave up joining")
             raise error from None
         except BaseException as failure:
-            self.record_error(failure)
+            self.journal.on_error(failure)
             self.close("gave up joining")
             raise
 
@@ -245,7 +246,7 @@ class Session:
         saved = self.states.saved
         self._boundary.begin(saved)
         self._buffers.begin(buffers, is_restored=saved is not None and not self.view.finished)
-        self.states.begin(self._journal, is_finished=self.view.finished)
+        self.states.begin(self.journal, is_finished=self.view.finished)
         if saved is not None:
             saved.published.clear()  # Otherwise these copies outlive the updates that replace them.
             self._wake()
@@ -260,7 +261,7 @@ class Session:
             self.exchange.is_fine_tuning = True
         self._stepped_at = self._clock()
         self._is_training = True
-        self._journal.on_join(self.exchange)
+        self.journal.on_join(self.exchange)
 
     def start_observers(self) -> None:
         """Tells the observers of the join. Call it once all ranks have restored their state."""
@@ -320,7 +321,7 @@ class Session:
         )
         self._stepped_at = now
         self._wake()
-        self._journal.on_step(self.exchange, report)
+        self.journal.on_step(self.exchange, report)
         self._progress_lines.on_step(self.exchange, now)
 
     # -- wait --------------------------------------------------------------------------------
@@ -356,7 +357,7 @@ class Session:
         offline_s = self._options.join_timeout_s if is_last else offline_s
         outcome = rest(self.exchange, self.data, cross, is_last=is_last, offline_s=offline_s)
         if outcome is Outcome.MET:
-            self._journal.write("met", is_last=is_last)  # The launcher reads it.
+            self.journal.write("met", is_last=is_last)  # The launcher reads it.
         return outcome
 
     def adopt_published(self, timeout_s: float | None) -> None:
@@ -461,7 +462,7 @@ class Session:
             _LOG.warning("%s: the background thread did not end in time", self._name)
         if was_training:
             num_calls = self._meter.num_calls
-            self._journal.on_leave(self.view, draining=draining, calls_in_training=num_calls)
+            self.journal.on_leave(self.view, draining=draining, calls_in_training=num_calls)
 
     # -- for services ------------------------------------------------------------------------
 
@@ -473,14 +474,6 @@ class Session:
     def drain(self) -> None:
         """Asks the loop to end, because of SIGTERM. Any thread may call it."""
         self.exchange.connection.on_event(Event.DRAIN, "drain", "SIGTERM")
-
-    def record_held_out_loss(self, loss: float) -> None:
-        """Writes it to the journal, at the newest global step in the model."""
-        self._journal.write("evaluation", global_step=self.view.global_step, loss=loss)
-
-    def record_error(self, error: BaseException | None) -> None:
-        """Writes an error of the library to the journal, where the launcher reads it."""
-        self._journal.on_error(error)
 
     # -- state -------------------------------------------------------------------------------
 

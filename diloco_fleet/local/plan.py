@@ -34,8 +34,7 @@ from diloco_fleet.local.user_command import (
     rank_variables,
 )
 from diloco_fleet.run_files import EVALUATOR, SYNCHRONIZER, RunFiles, relay_name, shard_name
-from learner_client.config.command_line import split_command
-from learner_client.config.settings import PassedSettings
+from learner_client.config.settings import PassedSettings, split_command
 from learner_client.integrations.trackers import check_trackers
 from learner_client.launcher.environment import command_variables, setting_variables
 from synchronizer_server.merge.flattening import threads_for

@@ -17,7 +17,7 @@ from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.rpc.channel import parse_address
 from diloco_fleet.local.settings import FleetSettings, foreign_variables
 from diloco_fleet.run_files import RunFiles
-from learner_client.config.command_line import split_command
+from learner_client.config.settings import split_command
 from learner_client.launcher.startup import sitecustomize
 
 _VISIBLE_GPUS: Final = "CUDA_VISIBLE_DEVICES"

@@ -1,5 +1,6 @@
 """Settings of learner and evaluator processes. Run settings come from the synchronizer."""
 
+import shlex
 from collections.abc import Mapping
 from dataclasses import dataclass
 from math import inf
@@ -17,7 +18,6 @@ from decoupled_diloco.telemetry.logs import LOG_FORMATS
 from decoupled_diloco.values.urls import Url
 from learner_client.config.addresses import read_addresses
 from learner_client.config.automatic import select
-from learner_client.config.command_line import split_command
 
 RECOVER_MODES: Final = ("params", "peer", "checkpoint")
 """Values of ``recover``. See ``Learner``."""
@@ -302,3 +302,18 @@ def check_connections(connections: int) -> None:
             f"connections is {connections!r}; a whole number from 1 to {MAX_CONNECTIONS}, or 0 to "
             "choose automatically",
         )
+
+
+def split_command(text: str) -> tuple[str, ...]:
+    """Splits a command into words as a shell does, but expands nothing.
+
+    Raises:
+        UsageError: CONFIG_INVALID for an unclosed quotation.
+    """
+    try:
+        return tuple(shlex.split(text))
+    except ValueError as error:
+        raise UsageError(
+            Reason.CONFIG_INVALID,
+            f"command {text!r} cannot be split into words ({error}); quote it as for a shell",
+        ) from error

@@ -32,8 +32,7 @@ from decoupled_diloco.errors import (
     UsageError,
 )
 from decoupled_diloco.processes import adopt_orphans, describe_exit, end_descendants
-from learner_client.config.command_line import split_command
-from learner_client.config.settings import LearnerSettings
+from learner_client.config.settings import LearnerSettings, split_command
 from learner_client.launcher.attempt import Attempt
 from learner_client.launcher.elastic import ElasticNode
 from learner_client.launcher.environment import (

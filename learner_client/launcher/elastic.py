@@ -30,9 +30,8 @@ from decoupled_diloco.errors import (
     UsageError,
 )
 from decoupled_diloco.rpc.channel import Address, parse_address
-from learner_client.config.command_line import split_command
 from learner_client.config.environment import MAX_NODES_VARIABLE
-from learner_client.config.settings import LearnerSettings
+from learner_client.config.settings import LearnerSettings, split_command
 from learner_client.launcher.environment import TORCHRUN_PORT
 from learner_client.transport.run_info import wait_for_settings
 

@@ -9,7 +9,7 @@ from typing import Final
 
 from decoupled_diloco.config.loading import ENV_PREFIX
 from decoupled_diloco.errors import Reason, UsageError
-from learner_client.config.command_line import split_command
+from learner_client.config.settings import split_command
 
 EXIT_S: Final = 2
 """Time for a script to exit once its stop timeout is over."""

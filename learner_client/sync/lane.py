@@ -239,19 +239,17 @@ class LaneReceiver(ABC):
         """Receives each window from its lane, checks its digest, and writes it to the tensors."""
 
 
-# Lets one process send or receive optimizer state in a lane, so that it stays inside a site.
-#
-# A recovery's main stream passes through the leader, which may be far away. A lane can pass through
-# the site's relay instead. This module converts between one process's payload and a lane's windows.
-
-
 def _make_lane(link: LearnerLink, grant: Grant, lanes: pb.Lanes, window: range) -> Lane:
     incarnation = incarnation_to(grant.incarnation)
     return Lane(link.routes, link.name, incarnation, lanes, window.start)
 
 
 class OutgoingInLane(LaneSender):
-    """Sends a state that would otherwise travel on the recovery's main stream."""
+    """Sends one process's state in a lane, so that it stays inside a site.
+
+    The main stream passes through the leader, which may be far away. A lane can pass through the
+    site's relay instead.
+    """
 
     def __init__(
         self, state: OutgoingTensors, link: LearnerLink, grant: Grant, donate: pb.Donate
