@@ -36,8 +36,8 @@ from learner_client.data.position import DataPosition
 from learner_client.island.parameters import IslandParameters
 from learner_client.island.registry import IslandRegistry
 from learner_client.island.replicas import ReplicaCheck
-from learner_client.island.rpc.calls import Call, HandleTable
-from learner_client.island.rpc.commands import Commands
+from learner_client.island.rpc.calls import Call
+from learner_client.island.rpc.commands import Commands, HandleTable
 from learner_client.island.rpc.frames import frame_of, value_of
 from learner_client.island.rpc.ranks import Ranks
 from learner_client.model.parameters import ModuleParameters
@@ -117,7 +117,7 @@ class SimulatedIsland:
     ) -> Iterator[str]:
         with contextlib.closing(registry_of(ranks, model, optimizer)) as registry:
             for fragment in self._layout.fragments:
-                registry._exchange.plan(Call((), _nothing), fragment.index, fragment.pieces)
+                registry._exchange.plan(Call(ranks.rank, _nothing), fragment.index, fragment.pieces)
             yield "start"
             main: list[TrainingState] = []
             merged = [x.name for x in self._layout.tensors]
@@ -199,8 +199,10 @@ def registry_of(
     **options: Any,  # noqa: ANN401
 ) -> IslandRegistry:
     """Returns a rank's registry, with no background channel. ``options`` describe the model."""
-    calls: Any = SimpleNamespace(rank=ranks.rank, world_size=ranks.world_size, held=HandleTable())
-    vars(calls).update(jobs=Commands(num_local=1), in_order=contextlib.nullcontext, run=_nothing)
+    calls: Any = SimpleNamespace(rank=ranks.rank, world_size=ranks.world_size, run=_nothing)
+    calls.jobs = Commands(ranks.held, num_local=1)
+    calls.transfers = Commands(ranks.held)
+    calls.in_order = contextlib.nullcontext
     calls.machines = [rank // _RANKS_PER_MACHINE for rank in range(ranks.world_size)]
     parameters = IslandParameters(ranks, calls, model, optimizers=[optimizer], **options)
     ReplicaCheck(parameters, (), log_warning)  # By default, an island pays for it too.
@@ -228,7 +230,8 @@ class _Ranks(Ranks):
     def __init__(self, rank: int, world_size: int, carry: Callable[[str, bytes], Any]) -> None:
         self.rank = rank
         self.world_size = world_size
-        self.orders = Commands()
+        self.held = HandleTable()
+        self.orders = Commands(self.held)
         self._carry = carry
         self._lock = threading.Lock()
         self._star: Any = SimpleNamespace(

@@ -5,7 +5,6 @@ updates one range of every fragment, so no rank holds the whole model.
 
 - `island` is the public class, and `parameters` puts the rest together.
 - `whole_model` records which rank holds what, and `blocks` which elements must travel.
-- `carrier` and `mover` run on rank 0. They direct `shares`, `exchange` and `connections`, which run
-  on every rank.
+- `carrier` runs on rank 0. It directs `shares`, `exchange` and `connections` on every rank.
 - `registry` saves and restores the optimizer, and `state_transfer` exchanges it with a peer.
 """

@@ -166,7 +166,13 @@ class Vector:
         if max(sizes) > _MAX_IMBALANCE * min(sizes) or num_shards > _MAX_COMPARISONS:
             return ranges
         overlap = Counter[tuple[Range, int]]()
-        for num_compared, (owned, rank, num_elements) in enumerate(self._overlaps(ranges)):
+        overlaps = (
+            (owned, shard.rank, block.num_elements)
+            for owned in ranges
+            for _, shard, block in self._blocks_within(owned.start, owned.stop)
+            if shard.is_source
+        )
+        for num_compared, (owned, rank, num_elements) in enumerate(overlaps):
             if num_compared == _MAX_COMPARISONS:
                 return ranges
             overlap[owned, rank] += num_elements
@@ -209,8 +215,7 @@ class Vector:
         """Returns the blocks that an owner reads from each source, and the parcels for holders."""
         sources = defaultdict[int, list[Block]](list)
         parcels = defaultdict[tuple[int, ...], list[Block]](list)
-        for run, shard, block in self._blocks_within(start, stop):
-            sharding = run.placement.sharding
+        for sharding, shard, block in self._blocks_within(start, stop):
             group = self._group_of(sharding, shard, rank)
             # The loop meets a block once for each of its holders, but a group needs only one.
             if _choose_receiver(rank, group) == shard.rank:
@@ -234,19 +239,7 @@ class Vector:
                 self._groups |= {(sharding, x): group for x in shards}
         return self._groups[sharding, shard]
 
-    def _overlaps(self, ranges: Iterable[Range]) -> Iterator[tuple[Range, int, int]]:
-        """Yields the range, the rank and the number of elements of each block of a source."""
-        for owned in ranges:
-            for index in self._runs_within(owned.start, owned.stop):
-                run = self._runs[index]
-                run_start = self.starts[index]
-                sharding = run.placement.sharding
-                for cut in _cut_into_boxes(run, owned.start - run_start, owned.stop - run_start):
-                    for box in sharding.meeting(cut):
-                        size = volume(intersection(cut, box) or ())
-                        yield from ((owned, x.rank, size) for x in sharding.sources.get(box, ()))
-
-    def _blocks_within(self, start: int, stop: int) -> Iterator[tuple[Run, Shard, Block]]:
+    def _blocks_within(self, start: int, stop: int) -> Iterator[tuple[Sharding, Shard, Block]]:
         """Yields all holders' blocks of one range."""
         for index in self._runs_within(start, stop):
             run = self._runs[index]
@@ -255,7 +248,7 @@ class Vector:
             for box in sorted({x for cut in cuts for x in sharding.meeting(cut)}):
                 for shard in sharding.by_box[box]:
                     for block in _blocks_of(run, shard, cuts, self.starts[index] - start):
-                        yield run, shard, block
+                        yield sharding, shard, block
 
     def _held_by(
         self, rank: int, ranges: Mapping[int, Sequence[int]]

@@ -2,36 +2,43 @@
 
 The connections also carry optimizer state between two learners. Rank i moves the i-th window of a
 call in its own lane.
-
-Rank 0 starts each public method of `Connections` on all ranks at once, in their background event
-loops. The bytes stay on their ranks, in ``calls.held``, and ``number`` is their key there.
 """
 
 import asyncio
+import contextlib
+import logging
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Final, NamedTuple
+from typing import Concatenate, Final, NamedTuple
 
 from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.rpc.range_updates import RangeUpdate
 from decoupled_diloco.rpc.stripes import MAX_STRIPED_SIBLINGS
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
+from learner_client.core.retry import Backoff
 from learner_client.island.byte_streams import Windows
 from learner_client.island.exchange import FragmentExchange
 from learner_client.island.parts import Part
-from learner_client.island.rpc.calls import Calls
+from learner_client.island.rpc.calls import Calls, Transfer
 from learner_client.island.shares import Encodings
+from learner_client.model.handles import Handle
 from learner_client.options import LearnerOptions
 from learner_client.sync.lane import DIGEST_BYTES, Lane
 from learner_client.sync.push_messages import RangePayload
 from learner_client.sync.routes import CHUNK_PATIENCE_S, PATIENCE_S, Routes
 from learner_client.sync.uplink import Upload
 from learner_client.transport.leaders import LeaderSearch
-from learner_client.transport.tasks import guarded
+from learner_client.transport.tasks import cancel, guarded
 
 Search = Callable[[str], LeaderSearch]
 """Returns a search that knows only the given address, with this rank's credentials."""
 
+_LOG = logging.getLogger(__name__)
+
 _CHECK_AFTER_S: Final = 1.0
+_COUNT_INTERVAL_S: Final = 3.0
+_MOST_RETRY_S: Final = 60.0
+"""Seconds between the attempts of ranks that cannot reach the leader."""
 
 
 def search_of(options: LearnerOptions) -> Search | None:
@@ -68,26 +75,134 @@ class Connections:
 
     Args:
         exchange: knows this rank's parts.
+        search: connects this rank; None if only rank 0 is to connect.
 
     Attributes:
-        own_routes: on rank 0, the routes of its learner.
+        is_enabled: whether the ranks try to connect.
+        are_connected: whether all ranks reach the leader.
     """
 
-    def __init__(self, calls: Calls, exchange: FragmentExchange, search: Search) -> None:
+    _member: Membership
+
+    def __init__(self, calls: Calls, exchange: FragmentExchange, search: Search | None) -> None:
         self._calls = calls
         self._search = search
-        self._shares = calls.held.shares
         self._exchange = exchange
-        self.own_routes: Routes | None = None
+        self.is_enabled = search is not None and calls.world_size > 1
+        self.are_connected = False
+        self._own_routes: Routes | None = None
         self._dialed: _LeaderConnection | None = None
-        # Registers the methods that rank 0 may start on all ranks.
+        self._probing: asyncio.Task[None] | None = None
+        self._has_warned_of_relaying = False
         calls.transfers.add(self.reach, self.upload, self.fetch, self.count_chunks)
         calls.transfers.add(self.send_window, self.receive_window)
         calls.on_close = self._aclose
 
+    # -- on rank 0 -------------------------------------------------------------------------
+
+    async def connect(self, routes: Routes, member: Membership) -> None:
+        """Records the leader's address, and finds out whether all ranks reach it.
+
+        Only the first call waits for that answer. While a rank fails, a task keeps trying.
+        """
+        if not self.is_enabled:
+            return
+        is_first = self._own_routes is None
+        self._own_routes = routes
+        await self.stop_probing()
+        self._member = member
+        if is_first:
+            await self._probe()
+        if not self.are_connected:
+            self._probing = asyncio.create_task(self._keep_probing(begins_at_once=not is_first))
+
+    async def stop_probing(self) -> None:
+        """Stops the attempts to connect the other ranks."""
+        probing, self._probing = self._probing, None
+        if probing is not None:
+            await cancel(probing)
+
+    def can_transfer(self, parts: Sequence[Part], max_parts: int) -> bool:
+        """Whether each rank may transfer its own parts. A shard accepts at most ``max_parts``."""
+        most = max(x.siblings for x in parts)
+        if self.are_connected and most > max_parts:
+            self._warn_of_relaying(
+                f"{most} ranks would connect to a process that takes {max_parts}; raise the "
+                "synchronizer's max_peer_streams, or add shards"
+            )
+        return self.are_connected and most <= max_parts
+
+    def fall_back_to_relaying(self, error: DilocoError) -> None:
+        """Leaves all transfers to rank 0 after an error, until the ranks reach the leader again."""
+        _LOG.info("%s: rank 0 takes over a transfer: %s", self._member.caller.watcher_id, error)
+        self.are_connected = False
+        if self._probing is None or self._probing.done():
+            self._probing = asyncio.create_task(self._keep_probing())
+
+    async def on_all[**P, R](
+        self, transfer: Transfer[Concatenate[Membership, P], R], *args: P.args, **kwargs: P.kwargs
+    ) -> list[R]:
+        """Runs one of the transfers below on all ranks, with the leader of the last `connect`."""
+        return await self._calls.transfer(transfer, self._member, *args, **kwargs)
+
+    async def fetch_on_all(
+        self,
+        routes: Routes,
+        header: pb.UpdateHeader,
+        request: pb.FetchRangeRequest,
+        fetched: Handle[Sequence[RangeUpdate]],
+    ) -> int | None:
+        """Has each rank `fetch`, and returns their bytes; None if any finds the update outdated."""
+        counting = asyncio.create_task(self._keep_counting(routes))
+        try:
+            sizes = await self.on_all(self.fetch, header, request, fetched)
+        finally:
+            await cancel(counting)
+        if None in sizes:
+            return None
+        num_bytes = sum(filter(None, sizes))
+        routes.record_chunk((header.fragment, "parts"), num_bytes)
+        return num_bytes
+
+    async def _keep_counting(self, routes: Routes) -> None:
+        """Counts the other ranks' progress in a long fetch as the learner's, until cancelled."""
+        with contextlib.suppress(DilocoError):  # The fetch fails too.
+            before = 0
+            while True:
+                await asyncio.sleep(_COUNT_INTERVAL_S)
+                total = sum(await self._calls.transfer(self.count_chunks))
+                if total != before:
+                    routes.record_chunk("other ranks", total)
+                before = total
+
+    async def _probe(self) -> None:
+        """Has every rank ping the leader, and sets `are_connected` if all succeed."""
+        try:
+            await self.on_all(self.reach)
+        except DilocoError as error:
+            self._warn_of_relaying(f"another rank cannot reach the leader: {error.message}")
+        else:
+            self.are_connected = True
+
+    async def _keep_probing(self, *, begins_at_once: bool = False) -> None:
+        backoff = Backoff(first_s=1.0, most_s=_MOST_RETRY_S)
+        if begins_at_once:
+            await self._probe()
+        while not self.are_connected:
+            await asyncio.sleep(backoff.failed(random=1.0))  # Without jitter.
+            await self._probe()
+
+    def _warn_of_relaying(self, why: str) -> None:
+        if not self._has_warned_of_relaying:
+            name = self._member.caller.watcher_id
+            _LOG.warning("%s: rank 0 carries the bytes of all ranks, because %s", name, why)
+        self._has_warned_of_relaying = True
+
+    # -- transfers, in the background event loop of every rank -----------------------------
+
     async def reach(self, member: Membership) -> None:
         """Raises ``DilocoError`` unless this rank reaches the leader."""
-        if self.own_routes is None:  # Rank 0's learner is connected already.
+        if self._own_routes is None:  # Rank 0's learner is connected already.
             await self._routes_for(member)
             await self._ping(member.caller, PATIENCE_S)
 
@@ -97,14 +212,12 @@ class Connections:
         push: pb.PushHeader,
         shards: Sequence[str],
         chunk_bytes: int,
-        number: int,
+        payloads: Handle[Encodings],
     ) -> None:
-        """Sends this rank's parts of a push, which are the value ``number``."""
-        encoded: Encodings = self._shares[number]
+        """Sends this rank's parts of a push."""
         routes = await self._routes_for(member)
-        uploads = [
-            routes.upload(push, part_payload(*x, shards), Upload(chunk_bytes)) for x in encoded
-        ]
+        parts = (part_payload(*encoded, shards) for encoded in payloads.share)
+        uploads = [routes.upload(push, part, Upload(chunk_bytes)) for part in parts]
         await self._while_reachable(member.caller, asyncio.gather(*uploads))
 
     async def fetch(
@@ -112,12 +225,9 @@ class Connections:
         member: Membership,
         header: pb.UpdateHeader,
         request: pb.FetchRangeRequest,
-        number: int,
+        fetched: Handle[Sequence[RangeUpdate]],
     ) -> int | None:
-        """Fetches this rank's parts of an update, and keeps them as the value ``number``.
-
-        Returns their size in bytes, or None if the update is outdated.
-        """
+        """Fetches this rank's parts of an update. Returns their bytes; None if it is outdated."""
         routes = await self._routes_for(member)
         parts = self._exchange.own_parts(header.fragment, len(header.shard_addresses))
         fetch = routes.fetch(
@@ -129,7 +239,7 @@ class Connections:
         )
         if (ranges := await self._while_reachable(member.caller, fetch)) is None:
             return None
-        self._shares[number] = ranges
+        fetched.share = ranges
         return sum(x.num_bytes for x in ranges)
 
     async def count_chunks(self) -> int:
@@ -137,35 +247,41 @@ class Connections:
         return 0 if self._dialed is None else self._dialed.routes.num_chunks
 
     async def send_window(
-        self, member: Membership, lanes: pb.Lanes, windows: Windows, number: int
+        self, member: Membership, lanes: pb.Lanes, windows: Windows, data: Handle[memoryview]
     ) -> None:
-        """Sends the value ``number`` to a recovering peer, if this rank has a window."""
+        """Sends this rank's window to a recovering peer, if it has one."""
         if self._calls.rank < len(windows):
             lane = await self._make_lane(member, lanes, windows)
-            await lane.send(self._shares[number])
+            await lane.send(data.share)
 
     async def receive_window(
-        self, member: Membership, lanes: pb.Lanes, windows: Windows, digests: bytes, number: int
+        self,
+        member: Membership,
+        lanes: pb.Lanes,
+        windows: Windows,
+        digests: bytes,
+        data: Handle[memoryview],
     ) -> None:
-        """Keeps this rank's window as the value ``number``. ``digests`` has one per window."""
+        """Receives this rank's window, which may be empty. ``digests`` has one per window."""
         rank = self._calls.rank
-        data = memoryview(bytearray())
+        data.share = memoryview(bytearray())
         if rank < len(windows):
             digest = digests[rank * DIGEST_BYTES : (rank + 1) * DIGEST_BYTES]
             lane = await self._make_lane(member, lanes, windows)
-            data = await lane.receive(windows[rank].stop - windows[rank].start, digest)
-        self._shares[number] = data
+            start, stop = windows[rank]
+            data.share = await lane.receive(stop - start, digest)
 
     async def _make_lane(self, member: Membership, lanes: pb.Lanes, windows: Windows) -> Lane:
         routes = await self._routes_for(member)
-        start = windows[self._calls.rank].start
+        start, _ = windows[self._calls.rank]
         return Lane(routes, member.caller.watcher_id, member.caller.incarnation, lanes, start)
 
     async def _routes_for(self, member: Membership) -> Routes:
         """Returns this rank's connections, and replaces them if the leader has changed."""
-        if self.own_routes is not None:
-            return self.own_routes
+        if self._own_routes is not None:
+            return self._own_routes
         if self._dialed is None or self._dialed.leader != member.leader:
+            assert self._search is not None, "rank 0 has found the connections enabled"
             search = self._search(member.leader)
             name = member.caller.watcher_id
             routes = Routes(f"{name}, rank {self._calls.rank}", search.transport, search.dial)
@@ -182,7 +298,7 @@ class Connections:
 
     async def _while_reachable[T](self, caller: pb.WatchRequest, work: Awaitable[T]) -> T:
         """Awaits ``work`` and pings the leader meanwhile. A failed ping cancels it and raises."""
-        if self.own_routes is not None:  # The learner notices the loss of its own connection.
+        if self._own_routes is not None:  # The learner notices the loss of its own connection.
             return await work
 
         async def keep_pinging() -> None:
@@ -217,13 +333,12 @@ def part_payload(
 ) -> RangePayload:
     """Returns an encoded part in the form that `Routes.upload` needs."""
     address = shards[part.elements.shard] if shards else ""
-    may_stripe = part.siblings <= MAX_STRIPED_SIBLINGS
     return RangePayload(
         shard=part.elements.shard,
         address=address,
         encoding=encoding,
         payload=payload,
         part=part.number,
-        may_stripe=may_stripe,
+        may_stripe=part.siblings <= MAX_STRIPED_SIBLINGS,
         num_shards=len(shards) or 1,
     )

@@ -105,11 +105,14 @@ class IslandData:
         if min(sizes) < 0:
             raise UsageError(Reason.CONFIG_INVALID, f"num_samples by rank is {sizes}; at least 0")
         group_sizes = [max(sizes[rank] for rank in group) for group in self._batch_groups]
-        # Rank 0 draws the samples of all groups, and broadcasts them.
-        samples = self.on_root(
-            lambda leased: self._take(leased, sum(group_sizes), length, shuffle_seed, mixture)
-        )
-        if samples is None:
+
+        def draw_for_all(leased: LeasedData) -> list[Index] | None:
+            samples = leased.batch(
+                sum(group_sizes), length=length, shuffle_seed=shuffle_seed, mixture=mixture
+            )
+            return None if samples is None else self._dealer.arrange(samples, mixture)
+
+        if (samples := self.on_root(draw_for_all)) is None:
             self._on_end()
             return None
         own = deal(samples, group_sizes, self.group[0])[:num_samples]
@@ -163,17 +166,3 @@ class IslandData:
         self._has_failed = True
         with contextlib.suppress(OSError):
             self._failures.send(True)
-
-    def _take(
-        self,
-        leased: LeasedData,
-        num_samples: int,
-        length: int,
-        shuffle_seed: int | None,
-        mixture: Mixture | None,
-    ) -> list[Index] | None:
-        """Draws samples from the learner's leases, on rank 0. Returns None after the run."""
-        samples = leased.batch(
-            num_samples, length=length, shuffle_seed=shuffle_seed, mixture=mixture
-        )
-        return None if samples is None else self._dealer.arrange(samples, mixture)

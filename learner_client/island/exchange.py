@@ -11,18 +11,17 @@ not wait for other ranks. Background jobs `gather` the blocks at their owners fo
 An update that keeps the steps since a push writes ``(now - pushed) + published``. Each replica
 subtracts its own copy of the pushed step, which removes whatever difference they had at that step.
 
-Rank 0 names every value by a number, under which each rank keeps its own share in ``_shares``. The
-arguments ``number``, ``published`` and ``pushed`` are such numbers. ``calls.in_order`` holds back
-later jobs until the training thread has finished with those values.
+``calls.in_order`` holds back later jobs until the training thread has finished with their handles.
 """
 
+import threading
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final, NamedTuple
 
 import torch
 from torch import Tensor
 
-from decoupled_diloco.layout import Piece, Range
+from decoupled_diloco.layout import Fragment, Piece, Range
 from decoupled_diloco.layout.ranges import cut_fragment
 from learner_client.island import transfers
 from learner_client.island.blocks import (
@@ -41,11 +40,13 @@ from learner_client.island.whole_model import WholeModel
 from learner_client.model.boxes import Box, whole_box
 from learner_client.model.buffer_pool import host_vector
 from learner_client.model.copying import carry_over, copy_all, pack
+from learner_client.model.handles import Handle
 from learner_client.model.parameters import ModuleParameters
 from learner_client.model.placed import PlacedModel
 from learner_client.model.regions import Regions
 from learner_client.model.transfers import Staged
 from learner_client.model.views import is_source
+from learner_client.sync.lane import window_sets
 
 _DTYPES: Final = (torch.float32, torch.float64, torch.bfloat16, torch.float16)
 _EXACT_DTYPES: Final = ("float32", "float64")
@@ -64,6 +65,16 @@ class _Plan(NamedTuple):
     has_receivers: bool
     """Whether any rank holds a block without training it, which may be rounded or out of date."""
 
+    def spread_blocks(self, call: Call, vector: Tensor) -> dict[BlockKey, Tensor]:
+        """Sends this rank's range to its holders, and returns the blocks that it writes."""
+        flat = transfers.spread(call, self.travelling, vector)
+        own = transfers.views_of_range(self.routing.writes, call.rank, vector)
+        return transfers.views_of_flat(self.travelling.writes, flat) | own
+
+    def as_written(self, blocks: Mapping[BlockKey, Tensor]) -> list[Tensor]:
+        """Returns the blocks in the order in which this rank writes them."""
+        return [blocks[key] for key in keys_of(self.routing.writes)]
+
 
 class _PlanRegions(NamedTuple):
     """A plan's blocks in this rank's parameters, and the names of which a push needs to know."""
@@ -74,7 +85,7 @@ class _PlanRegions(NamedTuple):
     names: set[str]
 
 
-class _Copy(NamedTuple):
+class Copy(NamedTuple):
     """A rank's share of a fragment's copy.
 
     Attributes:
@@ -95,12 +106,16 @@ class _Copy(NamedTuple):
 class _OnHost(NamedTuple):
     """Like `Staged`, for a model on the host. It has the values of each block that is written."""
 
-    published: Mapping[BlockKey, Tensor]
-    pushed: Mapping[BlockKey, Tensor] | None = None
+    published: Sequence[Tensor]
+    pushed: Sequence[Tensor] | None = None
+
+
+Spread = Handle[Staged | _OnHost]
+"""The blocks of a published copy that each rank is going to write."""
 
 
 class FragmentExchange:
-    """One rank's part in moving fragments. Values are named by their numbers in ``calls.held``.
+    """One rank's part in moving fragments.
 
     Attributes:
         is_trained: see `ModuleParameters`.
@@ -113,15 +128,29 @@ class FragmentExchange:
         self._device_io = own.transfers
         self._model = model
         self._rank = calls.rank
-        self._shares = calls.held.shares
         self.is_trained = own.is_trained
         self._sources = {name for name, parameter in own.named.items() if is_source(parameter)}
         self._regions: dict[int, _PlanRegions] = {}
         self._plans: dict[int, _Plan] = {}
         self._ranges: dict[int, tuple[Range, ...]] = {}
         self.pieces: dict[int, Sequence[Piece]] = {}
+        self._planned: set[int] = set()
+        self._planning = threading.Lock()
         # Registers the methods that rank 0 may run as jobs.
         calls.jobs.add(self.plan, self.spread, self.add_pushed, self.add_base)
+
+    def is_planned(self, fragment: Fragment) -> bool:
+        """On rank 0, whether `plan_once` returns without waiting for the other ranks."""
+        return fragment.index in self._planned
+
+    def plan_once(self, fragment: Fragment) -> int:
+        """On rank 0, returns a fragment's index, after all ranks have run `plan` for it."""
+        if not self.is_planned(fragment):
+            with self._planning:
+                if not self.is_planned(fragment):
+                    self._calls.run(self.plan, fragment.index, fragment.pieces)
+                    self._planned.add(fragment.index)
+        return fragment.index
 
     def parts(self, fragment: int, num_shards: int) -> tuple[Part, ...]:
         """Returns the parts of all ranks, for a fragment that `plan` has described."""
@@ -134,24 +163,23 @@ class FragmentExchange:
     # -- on the training thread ------------------------------------------------------------
 
     @torch.no_grad()
-    def copy(self, fragment: int, number: int, released: Sequence[int], may_be_kept: bool) -> None:
-        """Copies this rank's blocks to the host, as the value ``number``. A GPU finishes later.
+    def copy(self, fragment: int, copy: Handle[Copy], may_be_kept: bool) -> None:
+        """Copies this rank's blocks to the host. A GPU finishes later.
 
-        The values ``released`` are freed first. With ``may_be_kept``, an update may subtract the
-        copy, so it includes the blocks that another replica sends.
+        With ``may_be_kept``, an update may subtract the copy, so it includes the blocks that
+        another replica sends.
         """
         plan = self._plans[fragment]
         with self._calls.in_order():
-            self._calls.held.drop(released)
             regions = self._regions_in(fragment)
             self._own.note_for_push(fragment, regions.names)
             replicas = plan.replicas if may_be_kept else {}
             if self._device_io.has_devices:
-                self._shares[number] = self._read_devices(plan, regions, replicas)
+                copy.share = self._read_devices(plan, regions, replicas)
             else:
-                self._shares[number] = self._read_host(plan, replicas)
+                copy.share = self._read_host(plan, replicas)
 
-    def _read_devices(self, plan: _Plan, regions: _PlanRegions, replicas: Blocks) -> _Copy:
+    def _read_devices(self, plan: _Plan, regions: _PlanRegions, replicas: Blocks) -> Copy:
         """Starts one copy to the host, of the blocks to send and then of ``replicas``."""
         weights = self._own.weights_in(regions.reads)
         if replicas:
@@ -159,14 +187,14 @@ class FragmentExchange:
         num_sent = transfers.size_of(plan.routing.reads)
         sent_and_replicas = host_vector(num_sent + transfers.size_of(replicas))
         wait = self._device_io.read(weights, sent_and_replicas)
-        return _Copy(
+        return Copy(
             plan.routing,
             flat=sent_and_replicas[:num_sent],
             replicas=sent_and_replicas[num_sent:],
             wait=wait,
         )
 
-    def _read_host(self, plan: _Plan, replicas: Blocks) -> _Copy:
+    def _read_host(self, plan: _Plan, replicas: Blocks) -> Copy:
         """Copies blocks of a CPU model. Blocks that this rank owns go straight into its range."""
         weights = self._own.weights
         flat = host_vector(transfers.size_of(plan.travelling.reads))
@@ -176,12 +204,12 @@ class FragmentExchange:
         own_range = None
         if staying := plan.routing.reads.get(self._rank):
             own_range = host_vector(plan.routing.size)
-            pairs += transfers.pair_with_range(staying, weights, own_range)
+            pairs += [(x.within(own_range), weights(x.name)[x.region]) for x in staying]
         copy_all(pairs)
-        return _Copy(plan.travelling, flat, replicas=replicas_flat, vector=own_range)
+        return Copy(plan.travelling, flat, replicas=replicas_flat, vector=own_range)
 
     @torch.no_grad()
-    def write(self, fragment: int, number: int, keeps_steps: bool) -> None:
+    def write(self, fragment: int, spread: Spread, keeps_steps: bool) -> None:
         """Writes the blocks that `spread` has delivered, and may keep the steps since the push."""
         regions = self._regions_in(fragment).writes
         with self._calls.in_order():
@@ -189,7 +217,7 @@ class FragmentExchange:
                 # The script's own sharding, such as ZeRO 3, may have gathered copies to drop.
                 specs = (self._model.specs[x.tensor] for x in self.pieces[fragment])
                 module.before_write({name for x in specs for name in (x.name, *x.aliases)})
-            staged = self._shares.pop(number)
+            staged = spread.take()
             if not keeps_steps:
                 staged = staged._replace(pushed=None)
             if isinstance(staged, Staged):  # In pinned memory, for a model on a device.
@@ -199,16 +227,10 @@ class FragmentExchange:
             # If the model has moved to a device since, later copies use the faster path.
             self._device_io.follow(regions.parameters)
             with self._own.overwriting(fragment, regions) as blocks:
-                self._write_on_host(fragment, staged, blocks)
-
-    def _write_on_host(self, fragment: int, staged: _OnHost, blocks: Sequence[Tensor]) -> None:
-        keys = list(keys_of(self._plans[fragment].routing.writes))
-        published = [staged.published[key] for key in keys]
-        if staged.pushed is None:
-            copy_all(zip(blocks, published, strict=True))
-        else:
-            # Each block becomes ``(now - pushed) + published``.
-            carry_over(blocks, [staged.pushed[key] for key in keys], published)
+                if staged.pushed is None:
+                    copy_all(zip(blocks, staged.published, strict=True))
+                else:  # Each block becomes ``(now - pushed) + published``.
+                    carry_over(blocks, staged.pushed, staged.published)
 
     @torch.no_grad()
     def refresh(self) -> None:
@@ -223,23 +245,12 @@ class FragmentExchange:
             if placement.sharding.has_receivers
         ]
         vector = Vector(runs, self._calls.machines)
-        rank = self._rank
         weights = self._own.weights
-        size = vector.starts[-1]
-        world_size = self._calls.world_size
-        starts = range(0, size, _PORTION)
-        for first in range(0, len(starts), world_size):
-            portions = {
-                owner: (start, min(start + _PORTION, size))
-                for owner, start in enumerate(starts[first : first + world_size])
-            }
-            routing = vector.routing(rank, portions)
-            flat = host_vector(transfers.size_of(routing.reads))
-            transfers.pack(routing.reads, weights, flat)
+        for windows in window_sets(vector.starts[-1], self._calls.world_size, _PORTION):
+            portions = {owner: (x.start, x.stop) for owner, x in enumerate(windows)}
+            routing = vector.routing(self._rank, portions)
             with self._calls.exchanging_in_order() as call:
-                owned = transfers.gather(call, rank, routing, flat)
-                flat = transfers.spread(call, rank, routing, owned)
-            transfers.unpack(routing.writes, weights, flat)
+                transfers.write(call, routing, weights, transfers.read(call, routing, weights))
 
     def _regions_in(self, fragment: int) -> _PlanRegions:
         """Looks up a plan's blocks in the model. `plan` cannot, because it runs in a job."""
@@ -255,72 +266,57 @@ class FragmentExchange:
 
     # -- in jobs ---------------------------------------------------------------------------
 
-    def gather(self, call: Call, number: int) -> Tensor:
+    def gather(self, call: Call, copy: Copy) -> Tensor:
         """Sends a copy's blocks to their owners, and returns this rank's range, fp32 on the CPU."""
-        copy: _Copy = self._shares[number]
         if copy.wait is not None:
             copy.wait()
-        return transfers.gather(call, self._rank, copy.routing, copy.flat, copy.vector)
+        return transfers.gather(call, copy.routing, copy.flat, copy.vector)
 
-    def spread(self, call: Call, fragment: int, published: int, number: int) -> None:
+    def spread(self, call: Call, fragment: int, published: Handle[Tensor], spread: Spread) -> None:
         """Sends each rank the blocks of a published copy that it is going to `write`."""
         plan = self._plans[fragment]
-        vector = self._shares[published]
         if self._device_io.has_devices:
-            flat = transfers.spread(call, self._rank, plan.routing, vector)
-            self._shares[number] = self._device_io.pin(flat)
+            flat = transfers.spread(call, plan.routing, published.share)
+            spread.share = self._device_io.pin(flat)
         else:
-            self._shares[number] = _OnHost(self._spread_blocks(call, plan, vector))
+            spread.share = _OnHost(plan.as_written(plan.spread_blocks(call, published.share)))
 
-    def _spread_blocks(self, call: Call, plan: _Plan, vector: Tensor) -> dict[BlockKey, Tensor]:
-        """Sends this rank's range to its holders, and returns the blocks that it writes."""
-        flat = transfers.spread(call, self._rank, plan.travelling, vector)
-        own = transfers.views_of_range(plan.routing.writes, self._rank, vector)
-        return transfers.views_of_flat(plan.travelling.writes, flat) | own
-
-    def add_pushed(self, call: Call, fragment: int, pushed: int, number: int) -> None:
+    def add_pushed(self, call: Call, fragment: int, pushed: Handle[Copy], spread: Spread) -> None:
         """Adds the copy ``pushed`` to the result of `spread`, so that `write` can subtract it."""
         plan = self._plans[fragment]
-        staged = self._shares[number]
+        staged = spread.share
+        copy = pushed.share
         if isinstance(staged, _OnHost):
-            self._shares[number] = staged._replace(
-                pushed=self._collect_pushed_blocks(call, plan, pushed)
-            )
+            spread.share = staged._replace(pushed=self._collect_pushed_blocks(call, plan, copy))
             return
-        copy: _Copy = self._shares[pushed]
         flat = copy.flat
         # The copy can be used unchanged only if this rank writes exactly the blocks that it sent.
         if plan.has_receivers or copy.routing.reads != plan.routing.writes:
-            blocks = self._collect_pushed_blocks(call, plan, pushed)
+            blocks = self._collect_pushed_blocks(call, plan, copy)
             flat = host_vector(len(staged.vector))
-            pack([blocks[key] for key in keys_of(plan.routing.writes)], flat)
-        self._shares[number] = staged._replace(pushed=self._device_io.pin(flat))
+            pack(blocks, flat)
+        spread.share = staged._replace(pushed=self._device_io.pin(flat))
 
-    def add_base(self, call: Call, fragment: int, base: int, number: int) -> None:
+    def add_base(self, call: Call, fragment: int, base: Handle[Tensor], spread: Spread) -> None:
         """Like `add_pushed`, but `write` then subtracts the earlier published copy ``base``."""
         plan = self._plans[fragment]
-        staged = self._shares[number]
-        vector = self.round_like_model(call, fragment, self._shares[base])
+        staged = spread.share
+        vector = self.round_like_model(call, fragment, base.share)
         if isinstance(staged, _OnHost):
-            self._shares[number] = staged._replace(pushed=self._spread_blocks(call, plan, vector))
+            spread.share = staged._replace(pushed=plan.as_written(plan.spread_blocks(call, vector)))
         else:
-            flat = transfers.spread(call, self._rank, plan.routing, vector)
-            self._shares[number] = staged._replace(pushed=self._device_io.pin(flat))
+            flat = transfers.spread(call, plan.routing, vector)
+            spread.share = staged._replace(pushed=self._device_io.pin(flat))
 
-    def _collect_pushed_blocks(
-        self, call: Call, plan: _Plan, number: int
-    ) -> dict[BlockKey, Tensor]:
+    def _collect_pushed_blocks(self, call: Call, plan: _Plan, copy: Copy) -> list[Tensor]:
         """Returns the blocks as they were pushed. Blocks that this rank trains are its own copy."""
-        copy: _Copy = self._shares[number]
-        blocks = {}
-        if plan.has_receivers:
-            # A receiver has made no copy, so it gets the pushed values by way of their owner.
-            blocks = self._spread_blocks(call, plan, self.gather(call, number))
+        # A receiver has made no copy, so it gets the pushed values by way of their owner.
+        blocks = plan.spread_blocks(call, self.gather(call, copy)) if plan.has_receivers else {}
         blocks |= transfers.views_of_flat(copy.routing.reads, copy.flat)
         blocks |= transfers.views_of_flat(plan.replicas, copy.replicas)
         if copy.vector is not None:
             blocks |= transfers.views_of_range(plan.routing.reads, self._rank, copy.vector)
-        return blocks
+        return plan.as_written(blocks)
 
     def round_like_model(self, call: Call, fragment: int, vector: Tensor) -> Tensor:
         """Returns this rank's range of a published copy, rounded to the model's dtypes, in fp32.
@@ -332,17 +328,14 @@ class FragmentExchange:
             return vector
         routing = plan.routing
         # Only a holder knows whether it has master weights, so it tells the owner each dtype.
-        sends = {
-            owner: _encode_dtypes(
-                [self._own.written_dtype(fragment, block.name) for block in blocks]
-            )
-            for owner, blocks in routing.reads.items()
-        }
+        sends = {}
+        for owner, blocks in routing.reads.items():
+            indices = [_DTYPES.index(self._own.written_dtype(fragment, x.name)) for x in blocks]
+            sends[owner] = torch.tensor(indices, dtype=torch.uint8, device="cpu")
         staying = {self._rank: sends.pop(self._rank)} if self._rank in sends else {}
         receives = {
             source: torch.zeros(len(blocks), dtype=torch.uint8, device="cpu")
-            for source, blocks in routing.sources.items()
-            if source not in staying
+            for source, blocks in plan.travelling.sources.items()
         }
         call.exchange(sends.items(), receives.items())
         rounded = host_vector(routing.size)
@@ -384,7 +377,3 @@ def _box_of(piece: Piece) -> Box:
     """Returns a piece's start and stop in each dimension. A piece is cut along at most one."""
     box = whole_box(piece.shape)
     return tuple((piece.start, piece.stop) if dim == piece.dim else x for dim, x in enumerate(box))
-
-
-def _encode_dtypes(dtypes: Sequence[torch.dtype]) -> Tensor:
-    return torch.tensor([_DTYPES.index(x) for x in dtypes], dtype=torch.uint8, device="cpu")

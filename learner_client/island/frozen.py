@@ -6,6 +6,7 @@ from tensor to tensor. A tensor that is *spread* over ranks is first gathered on
 """
 
 import functools
+import itertools
 import logging
 from collections.abc import Mapping
 
@@ -13,9 +14,10 @@ import torch
 from torch.distributed.tensor import DTensor
 
 from decoupled_diloco.rpc.frozen import FrozenTensor
+from learner_client.checkpoint.resharding import Whole
 from learner_client.core.progress import note_progress
 from learner_client.core.rank_table import Column, cells_of
-from learner_client.island.byte_streams import ByteStream, SpreadTensor, Window
+from learner_client.island.byte_streams import ByteStream
 from learner_client.island.rpc.calls import Call, Calls
 from learner_client.island.rpc.ranks import Ranks
 from learner_client.island.whole_model import WholeModel
@@ -45,15 +47,15 @@ class IslandFrozen:
         self._names = list(columns_by_tensor)
         self._local_names: dict[str, str] = {}
         """The whole tensors that this rank hashes: its own name for each, by the model's name."""
-        self._spread: list[SpreadTensor] = []
+        self._spread: dict[str, Whole] = {}
         whole_holders = functools.cache(_whole_holders)
         for turn, (name, columns) in enumerate(columns_by_tensor.items()):
             if holders := whole_holders(*columns.values()):
                 rank, name_index = holders[turn % len(holders)]
                 if rank == ranks.rank:
                     self._local_names[name] = list(columns)[name_index]
-            elif name in model.specs:  # Others cannot be read.
-                self._spread.append(self._spread_tensor(name))
+            elif spec := model.specs.get(name):  # Others cannot be read.
+                self._spread[name] = Whole(spec.shape, spec.dtype, model.placements[name])
         _warn_of_unequal_replicas(ranks, own, model)
         self._stream: ByteStream | None = None
         calls.jobs.add(self._hash_whole, self._hash_spread)
@@ -79,28 +81,20 @@ class IslandFrozen:
             if name in digests
         )
 
-    def _spread_tensor(self, name: str) -> SpreadTensor:
-        spec = self._model.specs[name]
-        dtype = getattr(torch, spec.dtype)
-        return SpreadTensor(name, spec.shape, dtype, self._model.placements[name])
-
     def _hash_whole(self, _: Call) -> dict[str, bytes]:
         return _hash_all({name: self._own[local] for name, local in self._local_names.items()})
 
     def _hash_spread(self, call: Call, first: int) -> dict[str, bytes]:
         """Hashes the tensors from number ``first`` on, one on each rank."""
-        rank = self._calls.rank
         if self._stream is None:
             local = {name: local_tensor(x) for name, x in self._own.items()}
             self._stream = ByteStream(self._calls, self._spread, local)
-        tensors = self._spread[first : first + self._calls.world_size]
-        starts = self._stream.starts[first : first + len(tensors) + 1]
-        windows = [Window(i, starts[i], starts[i + 1]) for i in range(len(tensors))]
-        data = self._stream.read(call, windows).clone()  # A view may be unaligned.
+        starts = self._stream.starts[first : first + self._calls.world_size + 1]
+        data = self._stream.read(call, list(itertools.pairwise(starts)))
+        data = data.clone()  # A view may be unaligned.
         # The slice is empty on a rank for which no tensor is left.
-        return _hash_all(
-            {x.name: data.view(x.dtype).view(x.shape) for x in tensors[rank : rank + 1]}
-        )
+        own = itertools.islice(self._spread.items(), first + call.rank, first + call.rank + 1)
+        return _hash_all({k: data.view(getattr(torch, x.dtype)).view(x.shape) for k, x in own})
 
 
 def _whole_holders(*columns: Column[bool]) -> list[tuple[int, int]]:

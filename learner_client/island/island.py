@@ -13,9 +13,10 @@ import logging
 import os
 import socket
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from dataclasses import fields
+from dataclasses import replace
 from typing import Any, Literal, NamedTuple
 
+import msgspec
 from torch import Tensor, nn
 from torch import distributed as dist
 from torch.optim import Optimizer
@@ -39,7 +40,6 @@ from learner_client.config.environment import (
     TO_ROOT,
     choose_mode,
 )
-from learner_client.core.connection import State
 from learner_client.data.record import EncodedPosition
 from learner_client.island.connections import search_of
 from learner_client.island.data import IslandData
@@ -153,7 +153,7 @@ class Island(Participant):
     _registry: IslandRegistry | None = None
     _replicas: ReplicaCheck | None = None
     _shared_view: View | None = None
-    _status: dict[str, Any]
+    _status: LearnerStatus
     _sent_settings: RunSettings | None = None
     _sent_starts = ""
     _saves_at_stop = False
@@ -237,19 +237,15 @@ class Island(Participant):
                 weight_copies=hooks.weight_copies,
             )
             self._transfers = self._parameters.own.transfers
-            blocks = blocks_in(module)
-            groups = declared_groups or find_batch_groups(
-                ranks, parts_of(model), given=None, blocks=blocks
+            self._batch_groups = groups = declared_groups or find_batch_groups(
+                ranks, parts_of(model), given=None, blocks=blocks_in(module)
             )
-            self._batch_groups = groups
             self.data = IslandData(ranks, groups, lambda: self._root.data, self._share_state)
             self.data_parallel = self.data.group
             self._passes = self._create_passes(self.data)
             if (state := hooks.inner_state) is not None:
-                registry_arguments = module, state, stateful, self._position, hooks.weight_copies
-                self._registry = IslandRegistry(
-                    ranks, self._calls, self._parameters, *registry_arguments
-                )
+                own = module, state, stateful, self._position, hooks.weight_copies
+                self._registry = IslandRegistry(ranks, self._calls, self._parameters, *own)
             self._attach_checks(parts_of(model))
             self._calls.serve()
             self._has_checkpoints = ranks.on_root(
@@ -283,9 +279,7 @@ class Island(Participant):
     def status(self) -> LearnerStatus:
         """The island's state and counters as of the last call."""
         _ = self._view  # Raises before the join.
-        values = dict(self._status)
-        values.update(state=State(values["state"]), versions=dict(self._versions))
-        return LearnerStatus(**values)
+        return replace(self._status, versions=dict(self._versions))
 
     def close(self, reason: str = "done", timeout_s: float = CLOSE_S) -> None:
         """Leaves like ``Learner.close``. All ranks must call it."""
@@ -431,19 +425,14 @@ class Island(Participant):
             return None
         view = self._root.view
         status = self._root.status
-        values = {field.name: getattr(status, field.name) for field in fields(status)}
-        values["versions"] = [
-            (fragment, version.term, version.global_step, version.digest.hex())
-            for fragment, version in status.versions.items()
-            if version != self._versions.get(fragment)
-        ]
+        changed = {k: x for k, x in status.versions.items() if x != self._versions.get(k)}
         settings = None
         if view.settings is not self._sent_settings:  # A restarted leader may have others.
             self._sent_settings = view.settings
             settings = settings_to_proto(view.settings).SerializeToString().hex()
         return {
             "view": view._asdict() | {"settings": settings},
-            "status": values,
+            "status": msgspec.to_builtins(replace(status, versions=changed), str_keys=True),
             "have_all_ranks_batches": self._have_all_ranks_batches,
             "is_terminated": (view.draining or view.finished) and termination.is_requested(),
         }
@@ -453,7 +442,8 @@ class Island(Participant):
         if state is None:
             return False
         view = state["view"]
-        self._status = state["status"]
+        self._status = msgspec.convert(state["status"], LearnerStatus, str_keys=True)
+        self._versions |= self._status.versions
         self._have_all_ranks_batches = state["have_all_ranks_batches"]
         if view["settings"] is None:  # Unchanged since the last broadcast.
             settings = self._view.settings
@@ -465,8 +455,6 @@ class Island(Participant):
         self._shared_view = View(
             **view | {"settings": settings, "progress": progress, "incarnation": incarnation}
         )
-        for fragment, term, global_step, digest in self._status["versions"]:
-            self._versions[fragment] = Version(term, global_step, bytes.fromhex(digest))
         if self._registry is not None:
             # A restore can end only after the join, and must end before the scheduler is stepped.
             self._registry.finish_restore()

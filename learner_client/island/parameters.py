@@ -2,7 +2,7 @@
 
 Every rank builds the same objects here, in the same order. `WholeModel` learns which rank holds
 which box, `FragmentExchange` moves boxes between the model and the ranks' ranges, and `Shares`
-computes on those ranges. Rank 0 directs them through `FragmentMover` and `IslandCarrier`.
+computes on those ranges. Rank 0 directs them through `IslandCarrier`.
 """
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
@@ -21,13 +21,11 @@ from learner_client.island.carrier import IslandCarrier
 from learner_client.island.connections import Connections, Search
 from learner_client.island.exchange import FragmentExchange
 from learner_client.island.frozen import IslandFrozen
-from learner_client.island.mover import FragmentMover
 from learner_client.island.rpc.calls import Calls
-from learner_client.island.rpc.frames import reaching_ranks, tensor_of
+from learner_client.island.rpc.frames import Bulk, Messenger, labels_of, reaching_ranks, tensor_of
 from learner_client.island.rpc.ranks import Ranks
 from learner_client.island.rpc.star import ROOT_RANK
 from learner_client.island.saved_copies import IslandCopies
-from learner_client.island.shares import Shares
 from learner_client.island.whole_model import WholeModel
 from learner_client.model.export_names import ExportNames
 from learner_client.model.module_buffers import ModuleBuffers, persistent_buffers
@@ -54,22 +52,17 @@ class IslandBuffers(ModuleBuffers):
         self._ranks = ranks
         # An all-gather that lists equal values once, with each rank's index in that list.
         distinct_sizes, index_by_rank = ranks.share_distinct(super()._sizes())
-        sizes_by_first_rank = {
-            index_by_rank.index(i): sizes for i, sizes in enumerate(distinct_sizes)
-        }
         self._owners: dict[str, int] = {}
-        for rank, sizes in sizes_by_first_rank.items():
-            for name in sizes:
-                self._owners.setdefault(name, rank)
-        self._remote_sizes = {
-            name: sizes_by_first_rank[rank][name]
-            for name, rank in self._owners.items()
-            if rank != ROOT_RANK
-        }
+        self._remote_sizes: dict[str, int | None] = {}
+        for index, sizes in enumerate(distinct_sizes):
+            new = {name: size for name, size in sizes.items() if name not in self._owners}
+            self._owners |= dict.fromkeys(new, owner := index_by_rank.index(index))
+            if owner != ROOT_RANK:
+                self._remote_sizes |= new
         statistics_by_stage, _ = ranks.share_distinct(self._statistics)
         self._statistics = [name for names in statistics_by_stage for name in names]
         # Registers the methods that rank 0 may have the other ranks call.
-        ranks.orders.add(self._receive, self._start_own_copy, self._send_own_copy)
+        ranks.orders.add(self._receive, self._start_own_copy, self._gather_copies)
 
     def write(self, tensors: Mapping[str, torch.Tensor]) -> None:
         """Overwrites the buffers on all ranks that hold them."""
@@ -92,29 +85,22 @@ class IslandBuffers(ModuleBuffers):
         super()._start_copy([name for name in names if self._owners.get(name, ROOT_RANK) == rank])
 
     def _finish_copy(self) -> dict[str, torch.Tensor]:
-        copies = super()._finish_copy()
-        if self._remote_sizes:
-            with self._ranks.order(self._send_own_copy):
-                copies |= self._gather(own={})  # Rank 0 sends nothing to itself.
-        return copies
+        if not self._remote_sizes:
+            return super()._finish_copy()
+        return self._ranks.run(self._gather_copies)
 
-    def _send_own_copy(self) -> None:
-        self._gather(super()._finish_copy())
-
-    def _gather(self, own: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
-        """Sends buffers from their owners to rank 0, and returns them there."""
+    def _gather_copies(self) -> dict[str, torch.Tensor]:
+        """Sends the buffers from their owners to rank 0, and returns all of them there."""
         ranks = self._ranks
-        copies: dict[str, torch.Tensor] = {}
-        payload = bytearray(safetensors.torch.save(own) if own else b"")
-        sizes = ranks.share(len(payload))  # An all-gather.
+        copies = super()._finish_copy()
+        bulks = [Bulk(safetensors.torch.save(copies))] if copies and not ranks.is_root else []
+        labels_by_rank = ranks.share(labels_of(bulks))  # An all-gather.
+        messenger = Messenger(ranks.group)
         with reaching_ranks():
-            if payload:
-                dist.send(tensor_of(payload), ROOT_RANK, ranks.group)
-            for rank, num_bytes in enumerate(sizes if ranks.is_root else ()):
-                if num_bytes:
-                    received = bytearray(num_bytes)
-                    dist.recv(tensor_of(received), rank, ranks.group)
-                    copies |= safetensors.torch.load(bytes(received))
+            messenger.send(tag=0, bulks=bulks).wait()
+            for rank, labels in enumerate(labels_by_rank if ranks.is_root else ()):
+                for payload in messenger.receive(rank, tag=0, labels=labels):
+                    copies |= safetensors.torch.load(bytes(payload))
         return copies
 
     def _receive(self, num_bytes: int) -> None:
@@ -145,6 +131,7 @@ class IslandParameters(DividedModel):
 
     Attributes:
         exchange: moves this rank's blocks.
+        connections: carry this rank's bytes.
         carrier: encodes and updates the fragments on all ranks.
         saved_copies: saves the published copies in checkpoints, and loads them.
         observers: the observers of ``own``. Only rank 0 notifies them of steps.
@@ -196,12 +183,10 @@ class IslandParameters(DividedModel):
         self.export_names = ExportNames.combined([ExportNames.from_json(x) for x in names_by_stage])
         self._frozen = IslandFrozen(ranks, calls, own, self.model)
         self.exchange = exchange = FragmentExchange(calls, own, self.model)
-        shares = Shares(calls, exchange)
-        connections = None if search is None else Connections(calls, exchange, search)
-        mover = FragmentMover(ranks, calls, exchange)
-        self.saved_copies = IslandCopies(calls, exchange, mover)
+        self.connections = Connections(calls, exchange, search)
+        self.saved_copies = IslandCopies(calls, exchange)
         self.carrier: IslandCarrier = IslandCarrier(
-            self.model.tensors, calls, connections, mover, shares
+            self.model.tensors, ranks, calls, exchange, self.connections
         )
 
     def settle(self) -> None:

@@ -6,7 +6,6 @@ ends at the border of a slab, so the division changes no encoded value and no di
 """
 
 import itertools
-from collections import Counter
 from functools import lru_cache
 from typing import NamedTuple
 
@@ -55,18 +54,10 @@ def relieve_root(fragment: int, owned: tuple[Range, ...]) -> tuple[Range, ...]:
 @lru_cache(maxsize=4096)
 def parts_of(fragment: int, owned: tuple[Range, ...], num_shards: int) -> tuple[Part, ...]:
     """Returns the parts of the ranks' ranges in order. ``num_shards`` is 0 without shards."""
-    overlaps = [
-        (rank, Range(shard_range.shard, max(start, shard_range.start), min(stop, shard_range.stop)))
-        for shard_range in cut_fragment(fragment, owned[-1].stop, max(num_shards, 1))
-        for rank, start, stop in owned
-        if start < shard_range.stop and shard_range.start < stop
-    ]
-    totals = Counter(elements.shard for _, elements in overlaps)
-    seen = Counter[int]()
     parts = []
-    for rank, elements in overlaps:
-        parts.append(
-            Part(rank, elements, number=seen[elements.shard], siblings=totals[elements.shard])
-        )
-        seen[elements.shard] += 1
+    for shard, low, high in cut_fragment(fragment, owned[-1].stop, max(num_shards, 1)):
+        meeting = [x for x in owned if x.start < high and low < x.stop]
+        for number, (rank, start, stop) in enumerate(meeting):
+            elements = Range(shard, max(start, low), min(stop, high))
+            parts.append(Part(rank, elements, number, siblings=len(meeting)))
     return tuple(parts)

@@ -1,14 +1,14 @@
 """Gives the optimizer state of an island's ranks to a peer, and takes a peer's.
 
 A peer may have any sharding, so the state travels as one stream of whole tensors. No rank ever
-holds that stream: each has a `ByteStream` of its own shards, in ``calls.held`` under a ``number``.
+holds that stream: each has a `ByteStream` of its own shards, which is its share of a `Handle`.
 
 A donation:
 
 1. At a step boundary, `outgoing` orders `_copy_for_peer`. The ranks agree on one replica for each
    box, and that one copies it to the host.
 2. Training goes on, while jobs of `state_transfer` read the stream a window at a time.
-3. Rank 0 drops the handle. The next order lists it as ``released``, and the ranks free the copies.
+3. Rank 0 drops the handle. The ranks free the copies with its next command.
 
 A recovery, during which the training threads wait for the join:
 
@@ -34,7 +34,7 @@ from learner_client.checkpoint.resharding import Kind, Shape, TensorShard, Whole
 from learner_client.checkpoint.transfer import Incoming, OutgoingTensors
 from learner_client.compat.sharding_digest import digest_sharding
 from learner_client.core.rank_table import RankTable
-from learner_client.island.byte_streams import ByteStream, SpreadTensor
+from learner_client.island.byte_streams import ByteStream
 from learner_client.island.parameters import IslandParameters
 from learner_client.island.rpc.calls import Calls
 from learner_client.island.rpc.ranks import Ranks
@@ -42,6 +42,7 @@ from learner_client.island.state_kinds import StateKinds, whole_key
 from learner_client.island.state_transfer import StateTransfers
 from learner_client.model.boxes import Box, shape_of, volume
 from learner_client.model.group_values import GROUPS, rename_parameters
+from learner_client.model.handles import Handle
 from learner_client.model.inner_state import parameter_of
 from learner_client.model.safetensors_io import NotedTensors, Spec, notes_of
 from learner_client.model.sharding import Holders, Sharding, sharding_of
@@ -59,12 +60,12 @@ class PeerRegistry(Registry):
         self._rank = ranks.rank
         self._world_size = ranks.world_size
         self._calls = calls
-        self._transfers = StateTransfers(calls, parameters.carrier)
+        self._transfers = StateTransfers(calls, parameters.connections)
         self._whole_model = model = parameters.model
         self._own_shards = {
             k: TensorShard(*self._whole_name_and_shape(k), box) for k, box in model.boxes.items()
         }
-        ranks.orders.add(self._copy_for_peer, self._follow_allocate, self._restore_from_peer)
+        ranks.orders.add(self._copy_for_peer, self._allocate_for_peer, self._restore_from_peer)
 
     # -- on rank 0 -------------------------------------------------------------------------
 
@@ -75,38 +76,30 @@ class PeerRegistry(Registry):
 
     def outgoing(self, donate: pb.Donate) -> OutgoingTensors:
         """Has the ranks copy the optimizer's state for a peer, and returns its sender."""
-        held = self._calls.held
-        # This object stays empty. The ranks keep their copies for as long as it exists.
-        handle = held.add(NotedTensors())
-        handle.notes = self._ranks.run(
-            self._copy_for_peer, held.number(handle), held.take_released()
+        stream = Handle[ByteStream]()
+        return self._transfers.outgoing(
+            stream, self._ranks.run(self._copy_for_peer, stream), donate
         )
-        return self._transfers.outgoing(handle, donate)
 
     def incoming(self, header: pb.RecoverHeader, max_bytes: int, errand: Errand) -> Incoming:
         """Returns the receiver of a peer's state. The ranks allocate once its shapes are known."""
 
-        def expect(specs: Sequence[Spec], handle: NotedTensors) -> None:
+        def allocate(specs: Sequence[Spec], state: NotedTensors) -> None:
             self._check_not_empty([name for name, _, _ in specs])
-            rows = [(key, shape, _name_of(dtype)) for key, shape, dtype in specs]
-            number = self._calls.held.number(self._calls.held.add(handle))
-            with self._ranks.order(self._follow_allocate, number):
-                self._allocate_for_peer(number, header=(rows, handle.notes))
+            rows = [(key, shape, str(dtype).removeprefix("torch.")) for key, shape, dtype in specs]
+            state.handle = Handle[ByteStream]()
+            with self._ranks.order(self._allocate_for_peer, state.handle):
+                self._allocate_for_peer(state.handle, header=(rows, state.notes))
 
         return self._transfers.incoming(
-            header, max_bytes, lambda specs, handle: errand(lambda: expect(specs, handle))
+            header, max_bytes, lambda specs, state: errand(lambda: allocate(specs, state))
         )
 
     def take(self, received: NotedTensors) -> None:
         """Has all ranks load the state that `incoming` has received, whole or not at all."""
-        self._ranks.run(self._restore_from_peer, self._calls.held.number(received))
+        self._ranks.run(self._restore_from_peer, received.handle)
 
     # -- on every rank ---------------------------------------------------------------------
-
-    def _free(self, released: list[int]) -> None:
-        """Frees the copies of the last checkpoint and the last donation."""
-        self.release()
-        self._calls.held.drop(released)
 
     def _describe_inner(self) -> tuple[Tensors, dict[str, Kind]]:
         """Returns this rank's optimizer state, and each tensor's shape, dtype and digest."""
@@ -133,13 +126,13 @@ class PeerRegistry(Registry):
 
         return self._ranks.on_each(guarded)
 
-    def _copy_for_peer(self, number: int, released: list[int]) -> dict[str, Any]:
+    def _copy_for_peer(self, stream: Handle[ByteStream]) -> dict[str, Any]:
         """Copies this rank's part of the optimizer's state, and returns the metadata for the peer.
 
         Replicas share the copying, so each element is copied on only one rank.
         """
         with self._calls.in_order():
-            self._free(released)
+            self.release()
             inner, kinds = self._describe_inner()
             boxes = self._ranks.share_table(self._whole_model.boxes)
             whole_tensors = resharding.combine(
@@ -154,7 +147,7 @@ class PeerRegistry(Registry):
             state = self._on_each(lambda: self._copy_inner(own))
             # Wide dtypes come first, so that every tensor is aligned in the stream.
             order = sorted(assigned, key=lambda key: -getattr(torch, assigned[key].dtype).itemsize)
-            self._hold_as_stream(number, {key: assigned[key] for key in order}, state)
+            stream.share = ByteStream(self._calls, {key: assigned[key] for key in order}, state)
         notes = self._share_notes(notes_of(inner))
         holders = _partial_holders(whole_tensors, boxes)
         # If the state differs by rank, the peer must check that it is sharded like this island.
@@ -175,12 +168,10 @@ class PeerRegistry(Registry):
                 group["ranks"] = [rank for rank, x in enumerate(index_by_rank) if x == index]
         return resharding.merged_notes(distinct)
 
-    def _follow_allocate(self, number: int) -> None:
-        """Runs `_allocate_for_peer` on the other ranks, to which rank 0 broadcasts the header."""
-        self._allocate_for_peer(number, header=None)
-
-    def _allocate_for_peer(self, number: int, header: tuple[Any, Any] | None) -> None:
-        """Allocates this rank's part of a peer's state, whose tensors and notes rank 0 knows."""
+    def _allocate_for_peer(
+        self, stream: Handle[ByteStream], header: tuple[Any, Any] | None = None
+    ) -> None:
+        """Allocates this rank's part of a peer's state. Only rank 0 passes its specs and notes."""
         specs, notes = self._ranks.broadcast(header)
         kinds = {key: (tuple(shape), dtype) for key, shape, dtype in specs}
 
@@ -222,7 +213,7 @@ class PeerRegistry(Registry):
             # A tensor that no rank loads still has its bytes in the stream.
             unheld = Holders(Sharding([]), [])
             wholes = {key: Whole(*x, takers.get(key, unheld)) for key, x in kinds.items()}
-            self._hold_as_stream(number, wholes, self._on_each(allocate))
+            stream.share = ByteStream(self._calls, wholes, self._on_each(allocate))
 
     def _share_takers(self, taken: Mapping[str, tuple[str, Box]]) -> dict[str, Holders]:
         """Returns which ranks load which boxes of each of the peer's tensors. A collective.
@@ -258,21 +249,13 @@ class PeerRegistry(Registry):
         )
         return digest_sharding(shards_by_rank, is_partitioned=self.is_partitioned)
 
-    def _restore_from_peer(self, number: int) -> None:
-        """Loads the shards that the stream ``number`` has received into this rank's optimizer."""
+    def _restore_from_peer(self, stream: Handle[ByteStream]) -> None:
+        """Loads the shards that a stream has received into this rank's optimizer."""
         with self._calls.in_order():
-            state = self._calls.held.shares.pop(number).local
+            state = stream.take().local
             # All ranks validate first, so that either all restore or none does.
             restore = self._on_each(lambda: self._prepared(state))
             self._on_each(restore)
-
-    def _hold_as_stream(self, number: int, wholes: Mapping[str, Whole], own: Tensors) -> None:
-        """Keeps this rank's shards ``own`` of whole tensors, for jobs to read or fill as bytes."""
-        tensors = [
-            SpreadTensor(key, shape, getattr(torch, dtype), holders)
-            for key, (shape, dtype, holders) in wholes.items()
-        ]
-        self._calls.held.shares[number] = ByteStream(self._calls, tensors, own)
 
     def _whole_name_and_shape(self, name: str) -> tuple[str, Shape]:
         spec = self._whole_model.specs[self._whole_model.name_of(name)]
@@ -306,7 +289,3 @@ def _partial_holders(wholes: Mapping[str, Whole], boxes: RankTable[Box]) -> dict
         if parameter_boxes is not None and len(sharding.by_rank) < len(parameter_boxes.by_rank):
             found[key] = sorted(sharding.by_rank)
     return found
-
-
-def _name_of(dtype: torch.dtype) -> str:
-    return str(dtype).removeprefix("torch.")

@@ -30,7 +30,7 @@ import socket
 import threading
 from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import replace
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import torch
 from torch import Tensor
@@ -57,9 +57,9 @@ from learner_client.island.parameters import IslandParameters
 from learner_client.island.peer_state import PeerRegistry
 from learner_client.island.rpc.calls import Calls
 from learner_client.island.rpc.ranks import Ranks
-from learner_client.island.saved_copies import CopyNumbers, IslandCopies
+from learner_client.island.saved_copies import IslandCopies
 from learner_client.model.boxes import Box
-from learner_client.model.handles import Published
+from learner_client.model.handles import Handle, Published
 from learner_client.model.placed import PlacedModel
 from learner_client.model.safetensors_io import notes_of
 from learner_client.model.views import box_of
@@ -78,7 +78,7 @@ class IslandRegistry(PeerRegistry):
         self.saved_copies: IslandCopies = parameters.saved_copies
         self._always_merged = {x.name for x in parameters.model.tensors}
         self._exchange = parameters.exchange
-        ranks.orders.add(self._measure, self._save, self._follow_load, self._repair)
+        ranks.orders.add(self._measure, self._save, self._load, self._repair)
 
     def close(self) -> None:
         """Waits until this rank's files are written."""
@@ -102,15 +102,9 @@ class IslandRegistry(PeerRegistry):
 
         The other ranks start to write their files beside it. See `Registry` for the arguments.
         """
-        return self._ranks.run(
-            self._save,
-            frozen=self._frozen_among(merged),
-            target=str(target),
-            checkpoint_id=secrets.token_hex(6),
-            keep=keep,
-            released=self._calls.held.take_released(),
-            published=self.saved_copies.numbers_of(published),
-        )
+        handles = cast(Mapping[int, Handle[Tensor]], published)
+        frozen = self._frozen_among(merged)
+        return self._ranks.run(self._save, frozen, str(target), secrets.token_hex(6), keep, handles)
 
     def copy_needs(self, merged: Collection[str]) -> list[CopyNeed]:
         """Returns the memory that `capture` would need on each rank. It copies nothing."""
@@ -122,7 +116,7 @@ class IslandRegistry(PeerRegistry):
         ``extent`` says how much is loaded. With "published", the model is left unchanged.
         """
         index = index_of(main)
-        with self._ranks.order(self._follow_load, str(path), extent):
+        with self._ranks.order(self._load, str(path), extent):
             self._load(str(path), extent, index, main)
 
     def repair(self) -> None:
@@ -156,13 +150,11 @@ class IslandRegistry(PeerRegistry):
 
     def _save(
         self,
-        *,
         frozen: list[str],
         target: str,
         checkpoint_id: str,
         keep: str,
-        released: list[int],
-        published: CopyNumbers,
+        published: Mapping[int, Handle[Tensor]],
     ) -> TrainingState:
         """Copies this rank's state, and returns it with the index of all ranks' files.
 
@@ -170,7 +162,7 @@ class IslandRegistry(PeerRegistry):
         All ranks but rank 0 write their files in a thread, and delete their older files, except the
         files of the checkpoint ``keep``.
         """
-        self._free(released)
+        self.release()
         object_weights, extra = self.objects.capture()
         changed_frozen, _ = self._ranks.share_distinct(sorted(self._on_each(self._changed_frozen)))
         # Frozen parameters are saved too if the script has changed them on any rank.
@@ -217,12 +209,12 @@ class IslandRegistry(PeerRegistry):
         signature = digest_of_values(signature, weight_digests)
         return self._ranks.share(signature).index(signature)
 
-    def _follow_load(self, path: str, extent: Extent) -> None:
-        """Runs `_load` on the other ranks, which get the index from rank 0's broadcast."""
-        self._load(path, extent, index=None, main=None)
-
     def _load(
-        self, path: str, extent: Extent, index: Index | None, main: TrainingState | None
+        self,
+        path: str,
+        extent: Extent,
+        index: Index | None = None,
+        main: TrainingState | None = None,
     ) -> None:
         """Loads this rank's shards. Only rank 0 passes ``index`` and ``main``."""
         shared_index = self._ranks.broadcast(index)

@@ -109,12 +109,13 @@ class ReplicaCheck:
         plain_names = [
             k for k, x in own.named.items() if x.requires_grad and not isinstance(x, DTensor)
         ]
-        ignored = _ignored_by_ddp(parts)
+        unwrapped = (getattr(x, "_orig_mod", x) for x in parts)  # Without torch.compile.
+        ddps = [x for x in unwrapped if isinstance(x, DistributedDataParallel)]
+        ignored = _ignored_by(ddps)
         self._names_ignored_by_ddp = {name for name in plain_names if own.named[name] in ignored}
         # DDP keeps its group equal, so the first rank stands for all, except in what DDP ignores.
-        checked_names = (
-            plain_names if _is_first_ddp_replica(parts) else sorted(self._names_ignored_by_ddp)
-        )
+        is_first = not any(x.process_group.rank() for x in ddps)
+        checked_names = plain_names if is_first else sorted(self._names_ignored_by_ddp)
         self._pairs = _pair_replicas(parameters, checked_names)
         self._sampled_names = {x.name for pair in self._pairs for x in pair if x.rank == ranks.rank}
         # An all-gather.
@@ -392,24 +393,14 @@ def _find_linked_ranks(rank: int, peers: Sequence[Sequence[int]]) -> set[int]:
     return found
 
 
-def _is_first_ddp_replica(parts: Sequence[nn.Module]) -> bool:
-    """Whether this rank is rank 0 in all its DDP groups. It is True without DDP."""
-    return not any(x.process_group.rank() for x in _ddp_wrappers(parts))
-
-
-def _ignored_by_ddp(parts: Sequence[nn.Module]) -> set[Tensor]:
+def _ignored_by(wrappers: Sequence[DistributedDataParallel]) -> set[Tensor]:
     """Returns the parameters that DDP was told neither to broadcast nor to average."""
     return {
         parameter
-        for wrapper in _ddp_wrappers(parts)
+        for wrapper in wrappers
         for name, parameter in wrapper.module.named_parameters()
         if name in wrapper.parameters_to_ignore
     }
-
-
-def _ddp_wrappers(parts: Sequence[nn.Module]) -> list[DistributedDataParallel]:
-    wrappers = (getattr(x, "_orig_mod", x) for x in parts)  # Unwraps torch.compile.
-    return [x for x in wrappers if isinstance(x, DistributedDataParallel)]
 
 
 def _count_collectives(warn: Warn) -> dict[tuple[int, ...], float] | None:

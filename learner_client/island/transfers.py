@@ -30,6 +30,7 @@ from learner_client.model.copying import copy_all
 
 Local = Callable[[str], Tensor]
 """Returns this rank's local tensor of a name."""
+_Pairs = list[tuple[Tensor, Tensor]]
 
 
 def size_of(blocks: Blocks) -> int:
@@ -37,19 +38,11 @@ def size_of(blocks: Blocks) -> int:
     return _count_elements(all_of(blocks))
 
 
-def pair_with_flat(blocks: Blocks, local: Local, flat: Tensor) -> list[tuple[Tensor, Tensor]]:
+def pair_with_flat(blocks: Blocks, local: Local, flat: Tensor) -> _Pairs:
     """Returns each block as a view of a flat vector, and as a view of its local tensor."""
     own = all_of(blocks)
-    return list(
-        zip(_split_into_blocks(flat, own), (local(x.name)[x.region] for x in own), strict=True)
-    )
-
-
-def pair_with_range(
-    blocks: Sequence[Block], local: Local, vector: Tensor
-) -> list[tuple[Tensor, Tensor]]:
-    """Returns each block as a view of its owner's range, and as a view of its local tensor."""
-    return [(x.within(vector), local(x.name)[x.region]) for x in blocks]
+    views = _split_into_blocks(flat, own)
+    return [(view, local(x.name)[x.region]) for view, x in zip(views, own, strict=True)]
 
 
 def views_of_flat(blocks: Blocks, flat: Tensor) -> dict[BlockKey, Tensor]:
@@ -62,24 +55,25 @@ def views_of_range(blocks: Blocks, owner: int, vector: Tensor) -> dict[BlockKey,
     return {x.key(owner): x.within(vector) for x in blocks.get(owner, ())}
 
 
-def pack(blocks: Blocks, local: Local, flat: Tensor) -> Tensor:
-    """Copies blocks of the local tensors into a flat vector, and returns that."""
-    copy_all(pair_with_flat(blocks, local, flat))
-    return flat
+def read(call: Call, routing: Routing, local: Local, dtype: torch.dtype = torch.float32) -> Tensor:
+    """Sends blocks of the local tensors to their owners, and returns this rank's range."""
+    flat = host_vector(size_of(routing.reads), dtype)
+    copy_all(pair_with_flat(routing.reads, local, flat))
+    return gather(call, routing, flat)
 
 
-def unpack(blocks: Blocks, local: Local, flat: Tensor) -> None:
-    """Undoes `pack`."""
-    copy_all((held, packed) for packed, held in pair_with_flat(blocks, local, flat))
+def write(call: Call, routing: Routing, local: Local, vector: Tensor) -> None:
+    """Undoes `read`: it writes this rank's range into the local tensors of all its holders."""
+    flat = spread(call, routing, vector)
+    copy_all((held, packed) for packed, held in pair_with_flat(routing.writes, local, flat))
 
 
-def gather(
-    call: Call, rank: int, routing: Routing, flat: Tensor, vector: Tensor | None = None
-) -> Tensor:
+def gather(call: Call, routing: Routing, flat: Tensor, vector: Tensor | None = None) -> Tensor:
     """Sends the flat vector of ``routing.reads`` to the owners, and returns this rank's range.
 
     If ``vector`` is given, it is filled and returned. It has the blocks that ``routing`` omits.
     """
+    rank = call.rank
     sends = _split_by_rank(flat, routing.reads)
     sources = routing.sources
     own_flat = sends.pop(rank, None)
@@ -105,19 +99,17 @@ def gather(
     if own_flat is not None:
         packed[rank] = own_flat
     for source, part in packed.items():
-        blocks = sources[source]
-        copy_all(
-            zip((x.within(vector) for x in blocks), _split_into_blocks(part, blocks), strict=True)
-        )
+        copy_all((in_range, x) for x, in_range in _pair_with_range(sources[source], vector, part))
     return vector
 
 
-def spread(call: Call, rank: int, routing: Routing, vector: Tensor) -> Tensor:
+def spread(call: Call, routing: Routing, vector: Tensor) -> Tensor:
     """Sends this rank's range to its holders, and returns the flat vector of ``routing.writes``.
 
     A *parcel* of blocks crosses to another machine once. Its receiver there passes it on to the
     other holders, its *group*, in a second exchange.
     """
+    rank = call.rank
     sends = _pack_parcels([x for x in routing.outbound if x.receiver != rank], vector)
     own = routing.writes.get(rank, ())
     if routing.writes.keys() == {rank} and _are_contiguous(own):
@@ -131,7 +123,7 @@ def spread(call: Call, rank: int, routing: Routing, vector: Tensor) -> Tensor:
     to_group: list[tuple[int, Tensor]] = []
     for parcel, part in zip(routing.inbound, parts, strict=True):
         if parcel.owner == rank:
-            _pack_range(own, vector, part)
+            copy_all(_pair_with_range(own, vector, part))
         elif parcel.receiver == rank:
             from_owners.append((parcel.owner, part))
             to_group += [(other, part) for other in parcel.group if other != rank]
@@ -152,14 +144,15 @@ def _pack_parcels(parcels: Sequence[Parcel], vector: Tensor) -> list[tuple[int, 
         key = tuple((x.offset, x.shape) for x in blocks)
         if key not in copies:
             copies[key] = host_vector(_count_elements(blocks), vector.dtype)
-            _pack_range(blocks, vector, copies[key])
+            copy_all(_pair_with_range(blocks, vector, copies[key]))
         return copies[key]
 
     return [(x.receiver, values_of(x.blocks)) for x in parcels]
 
 
-def _pack_range(blocks: Sequence[Block], vector: Tensor, out: Tensor) -> None:
-    copy_all(zip(_split_into_blocks(out, blocks), (x.within(vector) for x in blocks), strict=True))
+def _pair_with_range(blocks: Sequence[Block], vector: Tensor, flat: Tensor) -> _Pairs:
+    """Returns each block as a view of a flat vector, and as a view of its owner's range."""
+    return [*zip(_split_into_blocks(flat, blocks), (x.within(vector) for x in blocks), strict=True)]
 
 
 def _count_elements(blocks: Sequence[Block]) -> int:

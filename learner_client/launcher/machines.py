@@ -2,7 +2,7 @@
 
 A scheduler never restarts a machine that has succeeded, so a replacement for another would wait for
 it in vain. A rank inside NCCL may also never notice that its peer has died. The launcher of rank 0
-therefore has a connection to every other launcher, which ``island/launchers.py`` hands to both.
+therefore has a connection to every other launcher, which an ``Island`` hands to both.
 
 A `Machines` lasts for one run of the command:
 

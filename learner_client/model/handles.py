@@ -5,8 +5,8 @@ back, so one process and an island follow the same rules for what to keep.
 """
 
 from collections.abc import Callable
-from dataclasses import dataclass
-from typing import NamedTuple
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
 
 from torch import Tensor
 
@@ -14,28 +14,40 @@ from decoupled_diloco.kernels import Floats
 from learner_client.core.learner_core import AnswerPush, Stamp
 
 
-class Handle:
-    """Stands for a value of which each rank keeps a share for as long as this object exists."""
+class Handle[T]:
+    """Stands for a value of which each rank keeps a share for as long as rank 0 keeps this object.
+
+    Rank 0 makes an empty one, and passes it to a command that sets ``share`` on every rank.
+
+    Attributes:
+        share: this rank's share.
+        number: names the value between the ranks, from the first command on.
+    """
+
+    share: T
+    number: int | None = None
+
+    def take(self) -> T:
+        """Returns this rank's share, and keeps it no longer."""
+        share = self.share
+        del self.share
+        return share
 
 
-class PublishedHandle(Handle):
+class PublishedHandle(Handle[Tensor]):
     """Stands for a published copy. A rank's share is its range, in fp32 on the CPU."""
-
-
-class ResidualHandle(Handle):
-    """Stands for the codec's error in a push. A rank's share is its range, in fp32 on the CPU."""
 
 
 type Published = Tensor | PublishedHandle
 """The published copy of a fragment. A tensor is fp32 [n] on the CPU, and is never modified."""
 
-type Residual = Floats | ResidualHandle
-"""The codec's error in a push. An array is fp32 [n]."""
+type Residual = Floats | Handle[Floats]
+"""The codec's error in a push. An array is fp32 [n], and a rank's share is its range of that."""
 
 
-@dataclass(slots=True, weakref_slot=True, kw_only=True)
+@dataclass(slots=True, kw_only=True)
 class Capture:
-    """A copy of a fragment's local parameters. In an island, it is the handle of that value.
+    """A copy of a fragment's local parameters.
 
     Attributes:
         stamp: identifies when the copy was made.
@@ -44,12 +56,14 @@ class Capture:
         num_readers: pushes that are reading it, and one more while it waits for its update. Its
             memory is reused only when this is 0.
         is_newest: False once a newer copy has replaced it.
+        handle: in an island, it stands for the ranks' copies.
     """
 
     stamp: Stamp
     may_be_kept: bool = True
     num_readers: int = 0
     is_newest: bool = True
+    handle: Handle[Any] = field(default_factory=Handle, compare=False)
 
 
 @dataclass(slots=True, kw_only=True)

@@ -20,6 +20,7 @@ import torch
 
 from decoupled_diloco.codecs.base import Payload
 from decoupled_diloco.errors import Reason, UsageError
+from learner_client.model.handles import Handle
 
 _LENGTH_BYTES: Final = 8
 _MAX_HEADER_BYTES: Final = 100_000_000  # The library's limit.
@@ -36,8 +37,10 @@ class NotedTensors(dict[str, torch.Tensor]):
     Attributes:
         notes: a JSON object.
         is_disposable: whether the holder does not use the tensors again, so they need no copy.
+        handle: stands for the tensors if they lie on an island's ranks instead.
     """
 
+    handle: Handle[Any]
     notes: Mapping[str, Any] = {}
     is_disposable = False
 

@@ -6,9 +6,10 @@ Rank 0 sends `commands`, which every rank executes:
 - A *call* runs in the background (`calls`). It is either a *job*, which computes, or a *transfer*,
   which waits for the synchronizer.
 
-Two rules keep the values of the `HandleTable` valid. No call overtakes an earlier order, because
-the order may create the value that the call reads. And rank 0 keeps a value's handle until all
-ranks have answered the call, because they free the value once the handle is gone.
+An argument may be a `Handle`, which gives each rank its own share of a value. Two rules keep these
+valid. No call overtakes an earlier order, because the order may create the value that the call
+reads. And a call keeps its handles until all ranks have answered, because they free the value once
+the handle is gone.
 
 Other modules use it through these methods:
 

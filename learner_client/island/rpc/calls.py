@@ -6,7 +6,7 @@ runs everywhere and none waits forever. A transfer is a coroutine that waits for
 and rank 0 can cancel it.
 
 A rank starts a call only after it has finished all earlier orders, because an order may create the
-values that the call reads. Such a value lives in ``held`` for as long as rank 0 keeps its handle.
+values that the call reads.
 
 Requests and replies travel as JSON over TCP, and their bytes over gloo. ``_star`` has the TCP
 connections between rank 0 and each other rank.
@@ -20,9 +20,7 @@ import logging
 import os
 import queue
 import threading
-import weakref
-from collections import deque
-from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
 from concurrent.futures import Future
 from functools import partial
 from typing import Any, Concatenate, Final, NamedTuple
@@ -32,12 +30,15 @@ from decoupled_diloco.codecs import Payload
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.event_loop import loop_factory
 from decoupled_diloco.threads import Thread, thread_pool
-from learner_client.island.rpc.commands import Command, Commands, Request, from_json, to_json
+from learner_client.island.rpc.commands import Commands, Handler, Request
 from learner_client.island.rpc.frames import (
     Addressed,
+    Bulk,
+    Labels,
     Messenger,
     decode_error,
     encode_error,
+    labels_of,
     reaching_ranks,
 )
 from learner_client.island.rpc.ranks import Ranks
@@ -104,64 +105,10 @@ class Replies:
                 pending.future.set_exception(error)
 
 
-class HandleTable:
-    """This rank's share of each value, by number.
-
-    On rank 0, a `Handle`, or an object that describes the value, stands for the value. The ranks
-    keep their shares for as long as that handle exists, so the learner's own references decide what
-    is kept, as in one process.
-    """
-
-    def __init__(self) -> None:
-        self.shares: dict[int, Any] = {}
-        self._numbers: dict[int, int] = {}
-        self._counter = itertools.count()
-        # Finalizers run in any thread at any time, so they take no lock.
-        self._released: deque[int] = deque()
-
-    def add[T](self, handle: T) -> T:
-        """Makes an object the handle of a new value, and returns it."""
-        self._numbers[id(handle)] = next(self._counter)
-        # The callback gets only the id, because a reference would keep the handle alive.
-        weakref.finalize(handle, self._release, id(handle)).atexit = False
-        return handle
-
-    def number(self, handle: object) -> int:
-        """Returns the number by which the ranks know a handle's value."""
-        return self._numbers[id(handle)]
-
-    def number_or_none(self, handle: object | None) -> int | None:
-        """Like `number`, for an optional value."""
-        return None if handle is None else self.number(handle)
-
-    def take_released(self) -> list[int]:
-        """Returns the values whose handles are gone. The caller must have all ranks `drop` them."""
-        # Several threads may pop at once, so a test for emptiness could be outdated.
-        numbers = []
-        try:
-            while True:
-                numbers.append(self._released.popleft())
-        except IndexError:
-            return numbers
-
-    def drop(self, numbers: Iterable[int]) -> None:
-        """Frees this rank's shares."""
-        for number in numbers:
-            self.shares.pop(number, None)
-
-    def _release(self, handle_id: int) -> None:
-        self._released.append(self._numbers.pop(handle_id))
-
-
 class Call(NamedTuple):
-    """One job on one rank.
+    """One job on one rank. ``exchange`` sends and fills tensors; see `Messenger.exchange`."""
 
-    Attributes:
-        data: the bytes that rank 0 has sent to this rank.
-        exchange: sends and fills tensors; see `Messenger.exchange`.
-    """
-
-    data: Sequence[Payload]
+    rank: int
     exchange: Callable[[Addressed, Addressed], None]
 
 
@@ -169,7 +116,7 @@ type Job[**P, R] = Callable[Concatenate[Call, P], R]
 """Called with a `Call` and the arguments. It may raise ``DilocoError`` only after all exchanges."""
 
 type Transfer[**P, R] = Callable[P, Coroutine[Any, Any, R]]
-"""Called with the arguments. Unlike a job's result, its result may not contain a `Bulk`."""
+"""Called with the arguments. Neither they nor its result may contain a `Bulk`."""
 
 
 class _Envelope(NamedTuple):
@@ -179,23 +126,20 @@ class _Envelope(NamedTuple):
         number: names the call in its replies and in the tags of its bytes.
         request: the fields of a `Request`.
         num_orders: the orders that a rank must have finished before it starts the call.
-        released: the values that the ranks may free.
-        sizes: the lengths of `Call.data`, by rank in decimal.
     """
 
     number: int
     request: Sequence[Any]
     num_orders: int
-    released: Sequence[int]
-    sizes: Mapping[str, Sequence[int]]
+    labels: Labels
 
 
 class _Reply(NamedTuple):
-    """A rank's encoded result or error, and the lengths of the payloads that follow it."""
+    """A rank's encoded result or error, and the labels of the bytes that follow it."""
 
     result: Any = None
     error: Sequence[Any] | None = None
-    sizes: Sequence[int] = ()
+    labels: Labels = ()
 
 
 class Calls:
@@ -203,9 +147,8 @@ class Calls:
 
     Attributes:
         machines: a number for the machine of each rank.
-        jobs: the methods that `run` and `scatter` may name.
-        transfers: the methods that `transfer` and `transfer_keeping` may name.
-        held: this rank's share of each value, which the calls name by its number.
+        jobs: the methods that `run` may name.
+        transfers: the methods that `transfer` may name.
         on_close: awaited in this rank's event loop before that ends, if it has run a transfer.
         failure: why the channel broke before it was closed, if it did.
     """
@@ -215,10 +158,10 @@ class Calls:
         self.world_size = ranks.world_size
         # Numbers the distinct machines, and lists each rank's machine by that number.
         _, self.machines = ranks.share_distinct(machine.identity())
-        self.jobs = Commands(num_local=1)  # The first argument, the `Call`, does not travel.
-        self.transfers = Commands()
+        self.jobs = Commands(ranks.held, num_local=1)  # The `Call` does not travel.
+        self.transfers = Commands(ranks.held)
         self.transfers.add(self._cancel)
-        self.held = HandleTable()
+        self._held = ranks.held
         self.on_close: Callable[[], Coroutine[Any, Any, None]] | None = None
         self.failure: DilocoError | None = None
         with _not_preempting():  # gloo's threads inherit the scheduling policy.
@@ -231,12 +174,11 @@ class Calls:
         self._changed = threading.Condition()
         self._num_finished_orders = 0
         self._is_closed = False
-        self._threads: set[threading.Thread] = set()
+        self._threads: list[threading.Thread] = []
         self._job_queue: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._stopped = asyncio.Event()
         self._running_transfers: dict[int, asyncio.Task[None]] = {}
-        self._listener: threading.Thread | None = None
         # The process aborts if gloo wakes a thread while the interpreter shuts down.
         atexit.register(self.close)
         if ranks.is_root:
@@ -247,11 +189,11 @@ class Calls:
     def serve(self) -> None:
         """Starts to answer rank 0. Call it once all jobs and transfers are registered."""
         if self.rank != ROOT_RANK:
-            self._listener = self._start_thread(self._listen)
+            self._start_thread(self._listen)
 
     @contextlib.contextmanager
     def in_order(self) -> Iterator[None]:
-        """Wraps an order of the training thread that uses `held`. No later call overtakes it."""
+        """Wraps an order of the training thread that uses a handle. No later call overtakes it."""
         try:
             yield
         finally:
@@ -263,104 +205,80 @@ class Calls:
     def exchanging_in_order(self) -> Iterator[Call]:
         """Lets an order exchange tensors as a job does. Orders never overlap, so one tag serves."""
         with self._breaking_on_error():
-            yield self._make_call(_NUM_CALL_NUMBERS, data=())
+            yield self._make_call(_NUM_CALL_NUMBERS)
 
     def wait_for_root(self) -> None:
         """Keeps serving until rank 0 has closed, because it may be finishing a push."""
-        if self._listener is not None:
-            self._listener.join(self._timeout_s)
+        if self.rank != ROOT_RANK and self._threads:  # The first is the listener.
+            self._threads[0].join(self._timeout_s)
 
     def close(self) -> None:
         """Disconnects this rank and ends its threads, without waiting for another. Idempotent."""
         atexit.unregister(self.close)
         self._disconnect()
-        while (thread := self._take_thread()) is not None:
-            thread.join(self._timeout_s)
-        self.held.shares.clear()
+        while self._threads:  # The first may still be starting others.
+            self._threads.pop(0).join(self._timeout_s)
+        self._held.clear()
 
     # -- on rank 0, in any thread ----------------------------------------------------------
 
     def run[**P, R](self, job: Job[P, R], /, *args: P.args, **kwargs: P.kwargs) -> list[R]:
         """Runs a job on all ranks, and returns their results by rank. It blocks.
 
-        The caller must keep the handles of the values that the job uses until this returns.
-
         Raises:
             DilocoError: the first rank's error, or ``UNAVAILABLE`` if a rank is lost.
         """
-        return self.scatter({}, job, *args, **kwargs)
-
-    def scatter[**P, R](
-        self,
-        data: Mapping[int, Sequence[Payload]],
-        job: Job[P, R],
-        /,
-        *args: P.args,
-        **kwargs: P.kwargs,
-    ) -> list[R]:
-        """Like `run`, and each rank gets ``data[rank]`` as `Call.data`."""
-        command = self.jobs.find(job)
-        messenger = self._messenger
         own_error = None
         with self._breaking_on_error():
-            number, answers = self._post(command.encode(args, kwargs), data)
+            request, bulks = self.jobs.encode(job, args, kwargs)
+            number, answers = self._post(request, bulks)
             tag = _data_tag(number)
-            sent = [messenger.send(rank, tag, x) for rank, x in data.items() if rank != ROOT_RANK]
+            sending = self._messenger.send(tag, bulks)
             try:
-                own_result = job(self._make_call(number, data.get(ROOT_RANK, ())), *args, **kwargs)
+                own_result = job(self._make_call(number), *args, **kwargs)
             except DilocoError as error:
                 own_error = encode_error(error, self.rank)  # The replies must still be read.
             replies = [_Reply(*x) for x in answers.result(self._timeout_s)]
             payloads = [
-                messenger.receive(rank, tag, x.sizes) for rank, x in enumerate(replies, start=1)
+                self._messenger.receive(rank, tag, x.labels) for rank, x in enumerate(replies, 1)
             ]
-            for sending in sent:
-                sending.wait()
+            sending.wait()
         if own_error is not None:
             raise decode_error(own_error)
-        return [own_result, *map(partial(_decode_reply, command), replies, payloads)]
+        return [own_result, *map(partial(_decode_reply, self.jobs, job), replies, payloads)]
 
     async def transfer[**P, R](
         self, transfer: Transfer[P, R], /, *args: P.args, **kwargs: P.kwargs
     ) -> list[R]:
         """Runs a transfer on all ranks, on rank 0 in the current loop. It raises as `run`."""
-        return await self.transfer_keeping(None, transfer, *args, **kwargs)
-
-    async def transfer_keeping[**P, R](
-        self, handle: object, transfer: Transfer[P, R], /, *args: P.args, **kwargs: P.kwargs
-    ) -> list[R]:
-        """Like `transfer`, and keeps a handle until all ranks reply, even after a cancellation."""
-        command = self.transfers.find(transfer)
         with self._breaking_on_error():
-            number, answers = self._post(command.encode(args, kwargs), data={}, keep=handle)
+            # The handles must last until all ranks have replied, even after a cancellation.
+            number, answers = self._post(
+                *self.transfers.encode(transfer, args, kwargs), keep=(args, kwargs)
+            )
         try:
             own_result = await transfer(*args, **kwargs)
             with self._breaking_on_error():
-                replies = await asyncio.wrap_future(answers)
-            return [own_result, *(_decode_reply(command, _Reply(*x), payloads=[]) for x in replies)]
+                replies = [_Reply(*x) for x in await asyncio.wrap_future(answers)]
+            return [own_result, *(_decode_reply(self.transfers, transfer, x) for x in replies)]
         finally:
             if not answers.done():  # Rank 0 has failed or was cancelled, so the others stop too.
                 with contextlib.suppress(DilocoError), self._breaking_on_error():
-                    cancellation = self.transfers.find(self._cancel).encode([number], kwargs={})
-                    self._post(cancellation, data={})
+                    self._post(*self.transfers.encode(self._cancel, [number], kwargs={}))
 
     def _post(
-        self, request: Request, data: Mapping[int, Sequence[Payload]], keep: object = None
+        self, request: Request, bulks: Sequence[Bulk], keep: object = None
     ) -> tuple[int, Future[list[Any]]]:
         """Sends a call to the other ranks. Returns its number, and the future of their replies.
 
-        ``keep`` stays alive until they have replied. The message also frees the values whose
-        handles are gone.
+        ``keep`` stays alive until they have replied.
         """
         with self._send_lock:
             if self._is_closed:
                 raise self.failure or DilocoError(Reason.UNAVAILABLE, "the island has left")
             number = next(self._numbers) % _NUM_CALL_NUMBERS
-            released = self.held.take_released()
             answers = self._replies.expect(number, keep)
-            sizes = {str(rank): list(map(len, x)) for rank, x in data.items()}
-            self._star.send(_Envelope(number, request, self._num_finished_orders, released, sizes))
-        self.held.drop(released)
+            self._star.send(_Envelope(number, request, self._num_finished_orders, labels_of(bulks)))
         return number, answers
 
     # -- on the other ranks ----------------------------------------------------------------
@@ -388,11 +306,10 @@ class Calls:
             )
             if self._is_closed:
                 return False
-        self.held.drop(envelope.released)
-        if request.name in self.jobs.by_name:
-            sizes = envelope.sizes.get(str(self.rank), ())
-            data = self._messenger.receive(ROOT_RANK, _data_tag(number), sizes)
-            self._job_queue.put(partial(self._run_job, number, request, data))
+        if request.name in self.jobs:
+            payloads = self._messenger.receive(ROOT_RANK, _data_tag(number), envelope.labels)
+            job = partial(self.jobs.execute, request, self._make_call(number), payloads=payloads)
+            self._job_queue.put(partial(self._reply, number, job))
             return True
         if self._loop is None:  # This is the first transfer.
             self._loop = (loop_factory() or asyncio.new_event_loop)()
@@ -402,32 +319,21 @@ class Calls:
 
     def _run_jobs(self) -> None:
         while (work := self._job_queue.get()) is not None:
-            with contextlib.suppress(DilocoError), self._breaking_on_error():
-                work()
+            work()
             del work  # Frees the request's bytes while this thread waits for the next job.
 
-    def _run_job(self, number: int, request: Request, data: Sequence[Payload]) -> None:
-        command = self.jobs.by_name[request.name]
-        try:
-            result = command.execute(request, self._make_call(number, data))
-        except DilocoError as error:
-            self._send_error(number, error)
-        else:
-            self._send_result(number, result)
-
-    def _send_result(self, number: int, result: object) -> None:
+    def _reply(self, number: int, compute: Callable[[], object]) -> None:
+        """Sends a function's result or ``DilocoError``. Any other error breaks the channel."""
         with contextlib.suppress(DilocoError), self._breaking_on_error():
-            payloads: list[Payload] = []
-            encoded = to_json(result, payloads)
+            bulks: list[Bulk] = []
+            try:
+                result, bulks = self.jobs.to_json(compute())
+                reply = _Reply(result, labels=labels_of(bulks))
+            except DilocoError as error:
+                reply = _Reply(error=encode_error(error, self.rank))
             with self._send_lock:
-                self._star.send((number, _Reply(encoded, sizes=list(map(len, payloads)))))
-            self._messenger.send(ROOT_RANK, _data_tag(number), payloads).wait()
-
-    def _send_error(self, number: int, error: Exception) -> None:
-        if not isinstance(error, DilocoError):
-            _LOG.error("rank %d: a transfer failed", self.rank, exc_info=error)
-        with contextlib.suppress(DilocoError), self._breaking_on_error(), self._send_lock:
-            self._star.send((number, _Reply(error=encode_error(error, self.rank))))
+                self._star.send((number, reply))
+            self._messenger.send(_data_tag(number), bulks).wait()
 
     def _run_loop(self) -> None:
         """Runs the event loop of the transfers, until the listener stops it."""
@@ -445,20 +351,18 @@ class Calls:
             runner.run(serve())
 
     def _begin_transfer(self, number: int, request: Request) -> None:
-        command = self.transfers.by_name[request.name]
+        def outcome() -> object:
+            try:
+                return self._running_transfers.pop(number).result()
+            except asyncio.CancelledError:
+                raise DilocoError(Reason.UNAVAILABLE, "cancelled") from None
+            except Exception as error:  # No other rank waits for this one, so the channel lasts.
+                if not isinstance(error, DilocoError):
+                    _LOG.exception("rank %d: a transfer failed", self.rank)
+                raise decode_error(encode_error(error, self.rank)) from None
 
-        def reply(task: asyncio.Task[Any]) -> None:
-            del self._running_transfers[number]
-            if task.cancelled():
-                self._send_error(number, DilocoError(Reason.UNAVAILABLE, "cancelled"))
-            elif (error := task.exception()) is not None:
-                assert isinstance(error, Exception), "a BaseException would have ended the loop"
-                self._send_error(number, error)
-            else:
-                self._send_result(number, task.result())
-
-        self._running_transfers[number] = asyncio.create_task(command.execute(request))
-        self._running_transfers[number].add_done_callback(reply)
+        self._running_transfers[number] = asyncio.create_task(self.transfers.execute(request))
+        self._running_transfers[number].add_done_callback(lambda _: self._reply(number, outcome))
 
     async def _cancel(self, number: int) -> None:
         if (task := self._running_transfers.get(number)) is not None:
@@ -466,9 +370,8 @@ class Calls:
 
     # -- shared ----------------------------------------------------------------------------
 
-    def _make_call(self, number: int, data: Sequence[Payload]) -> Call:
-        exchange_tag = _data_tag(number) + 1
-        return Call(data, exchange=partial(self._messenger.exchange, exchange_tag))
+    def _make_call(self, number: int) -> Call:
+        return Call(self.rank, partial(self._messenger.exchange, _data_tag(number) + 1))
 
     @contextlib.contextmanager
     def _breaking_on_error(self) -> Iterator[None]:
@@ -495,26 +398,12 @@ class Calls:
             self._star.disconnect()
             self._messenger.close()
 
-    def _take_thread(self) -> threading.Thread | None:
-        with self._changed:
-            return self._threads.pop() if self._threads else None
-
-    def _start_thread(self, work: Callable[[], None]) -> threading.Thread:
+    def _start_thread(self, work: Callable[[], None]) -> None:
         # These threads end only through `close`, which runs at exit. They must be daemons,
         # because the interpreter waits for all other threads before it runs exit handlers.
-        def run() -> None:
-            try:
-                with _not_preempting():
-                    work()
-            finally:
-                with self._changed:
-                    self._threads.discard(thread)
-
-        thread = Thread(target=run, name="island-calls", daemon=True)
-        with self._changed:
-            self._threads.add(thread)
-            thread.start()
-        return thread
+        thread = Thread(target=_not_preempting()(work), name="island-calls", daemon=True)
+        thread.start()
+        self._threads.append(thread)
 
 
 @contextlib.contextmanager
@@ -541,7 +430,9 @@ def _data_tag(number: int) -> int:
     return 2 * number
 
 
-def _decode_reply(command: Command, reply: _Reply, payloads: list[Payload]) -> Any:  # noqa: ANN401
+def _decode_reply(
+    commands: Commands, handler: Handler, reply: _Reply, payloads: Sequence[Payload] = ()
+) -> Any:  # noqa: ANN401 - the handler's result
     if reply.error is not None:
         raise decode_error(reply.error)
-    return from_json(reply.result, command.reply, payloads)
+    return commands.decode_result(handler, reply.result, payloads)

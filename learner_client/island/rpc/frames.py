@@ -27,7 +27,21 @@ _UNUSED_TAG: Final = (1 << 31) - 1
 Addressed = Iterable[tuple[int, Tensor]]
 """Pairs of the other end's rank and a tensor. Both ends list their tensors in the same order."""
 
-# Sends bytes and tensors from one rank to another, from any thread.
+Labels = Sequence[Sequence[int]]
+"""The rank and the length of each `Bulk` in a message."""
+
+
+class Bulk:
+    """Bytes that travel to one rank beside the JSON, without a copy. Others find them empty."""
+
+    def __init__(self, data: Payload, rank: int = 0) -> None:
+        self.data = data
+        self.rank = rank
+
+
+def labels_of(bulks: Iterable[Bulk]) -> Labels:
+    """Returns what a message must say for `Messenger.receive`."""
+    return [(bulk.rank, len(bulk.data)) for bulk in bulks]
 
 
 class Sending(NamedTuple):
@@ -43,22 +57,30 @@ class Sending(NamedTuple):
 
 
 class Messenger:
-    """One rank's end of a gloo group. Transfers with the same tag arrive in order.
+    """One rank's end of a gloo group, for any thread. Transfers with the same tag arrive in order.
 
     Every wait raises gloo's ``RuntimeError`` if the other rank has died or closed its end.
     """
 
     def __init__(self, group: dist.ProcessGroup) -> None:
         self._group = group
+        self._rank = group.rank()
 
-    def send(self, rank: int, tag: int, data: Sequence[Payload]) -> Sending:
-        """Starts to send bytes. It does not block."""
-        tensors = [_borrow_as_tensor(x) for x in data if len(x)]
-        return Sending([self._group.send([x], rank, tag) for x in tensors], keep=(data, tensors))
+    def send(self, tag: int, bulks: Sequence[Bulk]) -> Sending:
+        """Starts to send the bytes that are for other ranks. It does not block."""
+        leaving = [x for x in bulks if len(x.data) and x.rank != self._rank]
+        tensors = [(x.rank, _borrow_as_tensor(x.data)) for x in leaving]
+        return Sending([self._group.send([x], rank, tag) for rank, x in tensors], (bulks, tensors))
 
-    def receive(self, rank: int, tag: int, sizes: Sequence[int]) -> list[Payload]:
-        """Blocks until the bytes of a `send` are there."""
-        return [bytes_of(self._fill(host_vector(x, torch.uint8), rank, tag)) for x in sizes]
+    def receive(self, source: int, tag: int, labels: Labels) -> list[Payload]:
+        """Blocks until this rank's bytes of a `send` are there, and returns those of each label."""
+        payloads: list[Payload] = [b""] * len(labels)
+        for index, (rank, size) in enumerate(labels):
+            if size and rank == self._rank:
+                tensor = host_vector(size, torch.uint8)
+                self._group.recv([tensor], source, tag).wait()
+                payloads[index] = bytes_of(tensor)
+        return payloads
 
     def exchange(self, tag: int, sends: Addressed, receives: Addressed) -> None:
         """Sends and fills contiguous CPU tensors, all at the same time."""
@@ -71,15 +93,10 @@ class Messenger:
     def close(self) -> None:
         """Fails the waits at both ends of all connections."""
         # gloo cannot cancel a receive. When one times out, it closes all connections of the group.
-        for rank in set(range(self._group.size())) - {self._group.rank()}:
+        for rank in set(range(self._group.size())) - {self._rank}:
             with contextlib.suppress(RuntimeError):
                 work = self._group.recv([torch.empty(1, device="cpu")], rank, _UNUSED_TAG)
                 work.wait(timedelta(milliseconds=1))
-
-    def _fill(self, tensor: Tensor, rank: int, tag: int) -> Tensor:
-        if tensor.numel():  # `send` leaves out empty payloads too.
-            self._group.recv([tensor], rank, tag).wait()
-        return tensor
 
 
 def _borrow_as_tensor(data: Payload) -> Tensor:

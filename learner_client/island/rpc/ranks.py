@@ -24,7 +24,7 @@ from decoupled_diloco import open_files
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.threads import run_beside
 from learner_client.core.rank_table import RankTable, split_row
-from learner_client.island.rpc.commands import Commands, Request
+from learner_client.island.rpc.commands import Commands, HandleTable, Request
 from learner_client.island.rpc.frames import (
     decode_error,
     encode_error,
@@ -56,6 +56,7 @@ class Ranks:
     Attributes:
         timeout_s: seconds to wait for another rank.
         group: carries the commands' tensors.
+        held: the handles that commands have named.
         orders: the methods that `run` and `order` may name.
         are_listening: whether rank 0 may call `order` now.
     """
@@ -73,7 +74,8 @@ class Ranks:
         open_files.raise_limit()  # Each other rank needs up to five sockets.
         self.group = self.new_group()
         self._star = self.new_star()
-        self.orders = Commands()
+        self.held = HandleTable()
+        self.orders = Commands(self.held)
         self.orders.add(_keep_waiting)
         # While the learner joins a run, its background thread sends orders too.
         self._lock = threading.Lock()
@@ -231,7 +233,8 @@ class Ranks:
         Use it inside `on_root`. The block may raise a ``DilocoError`` only if all ranks raise it,
         as they do in `on_each`.
         """
-        return self._sending(self.orders.find(handler).encode(args, kwargs))
+        request, _ = self.orders.encode(handler, args, kwargs)
+        return self._sending(request)
 
     @contextlib.contextmanager
     def _sending(self, request: Request) -> Iterator[None]:
@@ -258,7 +261,7 @@ class Ranks:
             if request.name == _RAISE:
                 raise decode_error(request.arguments["error"])
             try:
-                self.orders.by_name[request.name].execute(request)
+                self.orders.execute(request)
             except DilocoError as error:
                 # Rank 0 raises every other error too, and decides how to handle it.
                 if error.reason is Reason.UNAVAILABLE:

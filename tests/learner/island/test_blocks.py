@@ -66,7 +66,7 @@ def on_ranks(work, ranks=RANKS):
             for other, tensor in receives:
                 tensor.copy_(mail[other, rank].get(timeout=20).view(tensor.shape))
 
-        return work(Call((), exchange), rank)
+        return work(Call(rank, exchange), rank)
 
     with ThreadPoolExecutor(len(ranks)) as pool:
         results = list(pool.map(run, ranks))
@@ -104,9 +104,8 @@ def test_ranges_get_their_elements_and_every_holder_gets_them_back(drawn, data):
     def there_and_back(call, rank):
         routing = Vector(runs, machines).routing(rank, ranges)
         own = {name: tensor for name, (tensor, _) in local[rank].items()}.get
-        flat = transfers.pack(routing.reads, own, torch.empty(transfers.size_of(routing.reads)))
-        vector = transfers.gather(call, rank, routing, flat)
-        transfers.unpack(routing.writes, own, transfers.spread(call, rank, routing, -vector))
+        vector = transfers.read(call, routing, own)
+        transfers.write(call, routing, own, -vector)
         return vector
 
     vectors, _ = on_ranks(there_and_back)
@@ -122,8 +121,7 @@ def test_replicas_send_nothing_for_a_push():
 
     def push(call, rank):
         routing = vector.routing(rank, {x: (9 * x, min(9 * x + 9, 35)) for x in RANKS})
-        flat = transfers.pack(routing.reads, lambda _: weights, torch.empty(routing.size))
-        return transfers.gather(call, rank, routing, flat)
+        return transfers.read(call, routing, lambda _: weights)
 
     ranges, sent = on_ranks(push)
     assert torch.equal(torch.cat(ranges), weights.flatten())
@@ -155,9 +153,7 @@ def test_an_element_enters_a_machine_once_however_many_replicas_it_has(
         )
         before = {str(i): cut(whole[i], box_of(rank, x)) for i, x in enumerate(splits)}
         after = {name: torch.zeros_like(x) for name, x in before.items()}
-        flat = torch.empty(transfers.size_of(routing.reads))
-        own = transfers.gather(call, rank, routing, transfers.pack(routing.reads, before.get, flat))
-        transfers.unpack(routing.writes, after.get, transfers.spread(call, rank, routing, -own))
+        transfers.write(call, routing, after.get, -transfers.read(call, routing, before.get))
         assert all(torch.equal(after[name], -x) for name, x in before.items())
 
     _, sent = on_ranks(there_and_back, ranks)

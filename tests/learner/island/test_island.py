@@ -216,8 +216,9 @@ def test_shards_travel_only_for_a_pull_and_replaced_copies_are_dropped(job):
         job.run(cases.count_gathers)
         for _ in range(6):
             job.run(cases.step)
-        # Five published copies, the three copies that are due, and the one replaced last.
-        assert agreed(job.run(cases.shard_traffic)) == [0, 5 + 4]
+        # Five published copies, and the three copies that are due. The other ranks free the one
+        # replaced last with the next command.
+        assert job.run(cases.shard_traffic) == [[0, 5 + 3], *[[0, 5 + 4]] * 3]
         server.do(lambda: server.service.pull("island", 1, 1))
         server.wait(lambda: pushes_of(server.service), PATIENCE_S)
         assert [sent for sent, _ in job.run(cases.shard_traffic)] == [1, 1, 1, 1]

@@ -154,7 +154,8 @@ def count_gathers() -> None:
 
 def shard_traffic() -> list:
     """Copies whose blocks this rank has exchanged, and values that it holds."""
-    return [now.gathers.call_count, len(now.island._calls.held.shares)]
+    handles = now.island._ranks.held.handles.values()
+    return [now.gathers.call_count, sum(hasattr(x, "share") for x in handles)]
 
 
 def abandon(rank: int) -> bool:
@@ -507,7 +508,7 @@ def wait_long() -> int:
             time.sleep(0.01)
 
     ranks._star.send = listen
-    ranks.orders.by_name["_keep_waiting"].execute = received.append
+    ranks.orders.execute = received.append
     ranks.on_root(wait, may_wait=True)
     return sum(request.name == "_keep_waiting" for request in received)
 

@@ -177,10 +177,10 @@ def checksum() -> list[str]:
 
 def held_elements() -> int:
     """The size of this rank's share of the published copies."""
-    held = now.island._calls.held
+    held = now.island._ranks.held
     learner = now.island._session
     bases = [] if learner is None else list(map(held.number, learner.exchange.bases.values()))
-    return sum(held.shares[x].numel() for x in now.island._ranks.share(bases)[0])
+    return sum(held.handles[x].share.numel() for x in now.island._ranks.share(bases)[0])
 
 
 def rounds(count: int) -> list:
