@@ -151,15 +151,13 @@ def attach_fabric(package: ModuleType) -> None:
     The loop may only prepare a later Trainer, so its steps are not refused. The launcher fails a
     script that ends without having joined.
     """
-    has_advised = False
+    warn_once = functools.cache(lambda: _LOG.warning(_FABRIC_ADVICE))
 
     def advise(setup: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         from torch.optim import Optimizer
 
-        nonlocal has_advised
-        if not has_advised and any(isinstance(x, Optimizer) for x in args):
-            has_advised = True
-            _LOG.warning(_FABRIC_ADVICE)
+        if any(isinstance(x, Optimizer) for x in args):
+            warn_once()
         return setup(*args, **kwargs)
 
     patch_method(package.Fabric, "setup")(advise)

@@ -22,7 +22,6 @@ import os
 import weakref
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
-from types import TracebackType
 from typing import Any, ClassVar, Final, Self
 
 import torch.distributed as dist
@@ -32,7 +31,6 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from decoupled_diloco.config.loading import ENV_PREFIX
 from decoupled_diloco.errors import Reason, UsageError
-from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.endings import OWN_SCHEDULE_ADVICE, SCRIPT_ENDED, RunProgress
 from decoupled_diloco.values.fingerprints import check_fingerprints
 from learner_client import Island, Learner, OptimizerState, wait_for_settings
@@ -65,7 +63,6 @@ from learner_client.island.rpc.ranks import Ranks
 from learner_client.model.deepspeed import is_engine
 from learner_client.model.parts import Model, parts_of
 from learner_client.model.placement import PlacementProvider
-from learner_client.services.saved_model import MarkPlace
 from learner_client.services.schedule import FINE_TUNING_WARNING
 from learner_client.services.schedule_driver import (
     ScheduleDriver,
@@ -179,13 +176,8 @@ class LearnerCallback:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
-        self.while_joined.__exit__(kind, error, trace)
+    def __exit__(self, *exc_info: Any) -> None:  # noqa: ANN401
+        self.while_joined.__exit__(*exc_info)
 
     def join(
         self,
@@ -226,7 +218,10 @@ class LearnerCallback:
         for name, value in defaults.items():
             if options.get(name) is None and not environ.get(ENV_PREFIX + name.upper(), "").strip():
                 options[name] = value
-        self._add_tokenizer(options)
+        stated = check_fingerprints(options.get("fingerprints") or {})
+        options["fingerprints"] = tokenizer_fingerprint(self.tokenizer) | stated
+        if hasattr(self.tokenizer, "save_pretrained"):
+            options.setdefault("tokenizer", self.tokenizer)
         learner: Learner | Island
         is_sharded = any(hasattr(x, "device_mesh") for part in parts for x in part.parameters())
         if placement is not None or is_sharded or is_engine(whole) or _has_several_ranks():
@@ -245,13 +240,6 @@ class LearnerCallback:
         self.figures = Figures(self._learner)
         self._ended = _ended.setdefault(getattr(parts[0], "module", parts[0]), [])
         self._begin_progress()
-
-    def _add_tokenizer(self, options: dict[str, Any]) -> None:
-        """Adds the trainer's tokenizer to a learner's arguments, unless they state their own."""
-        stated = check_fingerprints(options.get("fingerprints") or {})
-        options["fingerprints"] = tokenizer_fingerprint(self.tokenizer) | stated
-        if hasattr(self.tokenizer, "save_pretrained"):
-            options.setdefault("tokenizer", self.tokenizer)
 
     def _begin_progress(self) -> None:
         """Resets the state of schedules and counts for a new join, and reads the recorded count."""
@@ -307,11 +295,8 @@ class LearnerCallback:
         """Leaves the run, as the end of the ``with`` block does. Idempotent."""
         self.while_joined.close()
 
-    def fetch_num_learners(self) -> int:
-        """Returns the run's number of learners before joining. All ranks must call it."""
-        return self._fetch_before_join(lambda run: run.num_learners)
-
-    def _fetch_before_join(self, read: Callable[[RunSettings], int]) -> int:
+    def _fetch_num_shards(self) -> int:
+        """Returns the run's fixed data shards, or 1, before the join. All ranks must call it."""
         options = self._options
 
         def fetch() -> int:
@@ -323,7 +308,7 @@ class LearnerCallback:
                     timeout_s=options.get("join_timeout_s", 300.0),
                     security=options.get("security") or defaults.security(),
                 )
-            return read(run)
+            return run.num_learners if run.data_mode == "shards" else 1
 
         if _has_several_ranks():  # Only rank 0 has credentials, so it fetches and broadcasts.
             return Ranks(options.get("rank_timeout_s", 1800.0)).on_root(fetch, may_wait=True)
@@ -488,6 +473,7 @@ class LearnerCallback:
         schedulers: Sequence[LRScheduler] = (),
         can_go_back: bool = True,
         loader: object = None,
+        update_place: Callable[[Count], Count] = lambda count: count,
     ) -> Count:
         """Returns where the trainer goes on. All ranks call it, and get the decision of rank 0.
 
@@ -499,14 +485,18 @@ class LearnerCallback:
             schedulers: those that its checkpoint has moved.
             can_go_back: whether it can continue before that checkpoint.
             loader: its loader, whose source may be recorded although it has no feed.
+            update_place: returns a count with the trainer's epoch and batch after a step.
 
         Raises:
             UsageError: ``CONFIG_CONFLICT`` if it cannot, and a restore has discarded those steps.
         """
-        # Without feed and loader, the script picks the data by the epoch.
-        self._follow_skip(counts_epochs or not can_go_back or (feed is None and loader is None))
+        if (recorded := self._recorded_count) is not None:
+            # After a restore with --skip-data, the count returns to the snapshot's, unless it is
+            # tied to the data. Without feed and loader, the script picks the data by the epoch.
+            is_tied = counts_epochs or not can_go_back or (feed is None and loader is None)
+            recorded = recorded.after_skip(follows_data=is_tied or self._sets_length)
+            self._recorded_count = recorded
         run = self.learner.settings
-        recorded = self._recorded_count
         own = replace(
             own,
             stage=self._trainer_stage,
@@ -516,10 +506,11 @@ class LearnerCallback:
         is_fitted = self.stretch_schedule and (run.has_end or self.is_script_unchanged)
         decays = any(is_fitted or length <= own.limit for length in lengths)
         self._follows_count = decays
+        self._update_place = update_place
         start = Start(
             own=own,
             counts_epochs=counts_epochs,
-            data=_classify_source(loader) if feed is None else _classify_feed(feed, recorded),
+            data=_classify_source(loader) if feed is None else feed.classify(recorded),
             is_stage_stated=self._stated_stage is not None,
             may_go_back=self._is_run_restored and (can_go_back or self._is_discarded(own.step)),
             decays=decays,
@@ -534,16 +525,13 @@ class LearnerCallback:
             self._count = count = replace(count, epoch=self._leased.epoch)
         self._has_gone_back = recorded is not None and max(count.step, recorded.step) < own.step
         if self._has_gone_back:
-            self._go_back(own.step, count.step, schedulers, is_able=can_go_back)
+            if not can_go_back:
+                raise self._leave_for_discarded(own.step)
+            rewind(schedulers)
+            self._warn_of_going_back(own.step, count.step)
         self._max_steps = own.limit or math.inf
         self._begin_schedule(is_own=self._has_own_schedule or count.has_own_schedule)
         return count
-
-    def _follow_skip(self, is_tied_to_data: bool) -> None:
-        """After a restore with --skip-data, returns the count to the snapshot's, unless tied."""
-        if (recorded := self._recorded_count) is not None:
-            follows_data = is_tied_to_data or self._sets_length
-            self._recorded_count = recorded.after_skip(follows_data=follows_data)
 
     def _decide_count(self, start: Start) -> Count:
         """On rank 0, chooses between continuing the recorded count and beginning another."""
@@ -586,7 +574,7 @@ class LearnerCallback:
         if of_parent is not None and of_parent.is_complete and self._sets_length:
             of_parent = replace(of_parent, step=of_parent.limit)  # The fleet has shared its steps.
         choice = self._branch_schedule
-        is_own = self._branch_schedule == "own"
+        is_own = choice == "own"
         if choice == "auto" and is_fine_tuning(of_parent, start):
             is_own = True
             self._trainer_record.warn(Reason.SCHEDULE_NOT_FITTED, FINE_TUNING_WARNING)
@@ -612,22 +600,19 @@ class LearnerCallback:
 
     def _leave_for_discarded(self, step: int) -> UsageError:
         """Leaves the run, and returns the error for a checkpoint that a restore has discarded."""
-        error = UsageError(
-            Reason.CONFIG_CONFLICT,
+        return self._leave_for_conflict(
             f"the run was restored from a snapshot before the trainer's checkpoint of step "
             f"{step:,}, from which this trainer cannot go back; start it without that checkpoint, "
-            "or move the checkpoint away",
+            "or move the checkpoint away"
         )
+
+    def _leave_for_conflict(self, message: str) -> UsageError:
+        """Leaves the run with a ``CONFIG_CONFLICT``, and returns that for the caller to raise."""
+        error = UsageError(Reason.CONFIG_CONFLICT, message)
         self.__exit__(UsageError, error, None)
         return error
 
-    def _go_back(
-        self, own_step: int, step: int, schedulers: Sequence[LRScheduler], *, is_able: bool
-    ) -> None:
-        """Rewinds the checkpoint's schedulers and warns, or raises if not ``is_able``."""
-        if not is_able:
-            raise self._leave_for_discarded(own_step)
-        rewind(schedulers)
+    def _warn_of_going_back(self, own_step: int, step: int) -> None:
         went_back = (
             f"the run was restored from a snapshot, so the trainer continues at step {step:,} and "
             f"not at its checkpoint's {own_step:,}"
@@ -649,10 +634,6 @@ class LearnerCallback:
         # A trainer whose checkpoint was already complete may end without ever getting a count.
         count = self._count or self._recorded_count or Count()
         self._ended.append(replace(count, totals=self._leased.totals if self._leased else {}))
-
-    def _update_place(self, count: Count) -> Count:
-        """A subclass returns the count with its trainer's epoch and batch after this step."""
-        return count
 
     # -- stepping --------------------------------------------------------------------------
 
@@ -685,7 +666,9 @@ class LearnerCallback:
             count = count if leased is None else leased.update_place(count)
             self._count = replace(count, step=count.step + 1, local_step=learner.local_step + 1)
             self._write_count()
-        self._trainer_record.report_steps_left(self._trainer_steps_left())
+        done = self.fleet_steps if self._count is None or self._sets_length else self._count.step
+        steps_left = None if self._max_steps == math.inf else max(round(self._max_steps - done), 0)
+        self._trainer_record.report_steps_left(steps_left)
         learner.step(num_tokens=num_tokens, loss=loss, num_samples=num_samples)
         self._trainer_record.wait_at_budget()
         # This avoids `learner.draining`: once that is read, the learner assumes that the script
@@ -699,12 +682,6 @@ class LearnerCallback:
             self._adopt_last()
         self._advance_schedules()
         return is_over
-
-    def _trainer_steps_left(self) -> int | None:
-        if self._max_steps == math.inf:
-            return None
-        done = self.fleet_steps if self._count is None or self._sets_length else self._count.step
-        return max(round(self._max_steps - done), 0)
 
     def _adopt_last(self) -> None:
         """Writes the published parameters into the model, after the trainer's last step.
@@ -721,20 +698,14 @@ class LearnerCallback:
                 self._trainer_record.finish_rounds()
         self.learner.adopt_published()
 
-    def saved_to(self, folder: str | os.PathLike[str], *, holds_checkpoints: bool = False) -> None:
-        """Declares a folder in which the trainer saves its last weights. Call it after leaving.
+    def saved_to(self, folder: str | os.PathLike[str]) -> None:
+        """Declares the folder on this machine that has the trainer's last weights, after leaving.
 
         The folder gets a file ``NOT_FINAL.txt`` unless they are the run's final model, and ``diloco
         run`` names it at the end. Nothing happens before the learner has left, or on other ranks.
-
-        Args:
-            folder: an existing folder on this machine.
-            holds_checkpoints: whether a script may take any file in it for a checkpoint. The mark
-                then lies beside the folder, as ``NOT_FINAL.<folder>.txt``.
         """
         if self._learner is not None:
-            place = MarkPlace.BESIDE if holds_checkpoints else MarkPlace.INSIDE
-            self._trainer_record.ending.claim(folder, place=place)
+            self._trainer_record.ending.claim(folder)
 
     def _begin_epoch(self) -> None:
         """Brings the schedules to an epoch of the fleet, which may be far ahead after a restart."""
@@ -787,18 +758,6 @@ def _classify_source(loader: object) -> Data:
     if (count := sources.recorded(meter)) is None:
         return Data.NEW if sources.counts else Data.UNSEEN
     return Data.LATEST if count.per_step else Data.EARLIER
-
-
-def _classify_feed(feed: Feed | LeasedFeed, recorded: Count | None) -> Data:
-    """Like `_classify_source`. ``COUNTED`` data has resumed without a comparison of its samples."""
-    if isinstance(feed, LeasedFeed):
-        return feed.classify(recorded)
-    if (match := feed.reader.match) is None:
-        return Data.NEW
-    if match.doubt:
-        return Data.COUNTED
-    position = feed.reader.resumed_from
-    return Data.EARLIER if position is None or position.is_idle else Data.LATEST
 
 
 def _has_several_ranks() -> bool:

@@ -65,7 +65,7 @@ def save_checkpoint(
         raise UsageError(Reason.CONFIG_CONFLICT, f"{folder} exists; name a new folder")
     with _prevent_step(optimizer):
         states = _shared_states(model, optimizer)
-    states |= {_own_key(name): other.state_dict() for name, other in others.items()}
+    states |= {_key_of(name, _rank()): other.state_dict() for name, other in others.items()}
     tensors: _Tensors = {}
     for name, state in states.items():
         tensors |= flatten(name, state)
@@ -97,7 +97,7 @@ def load_checkpoint(
             is in DCP's default format, ``LAYOUT_MISMATCH`` if it belongs to another model.
         DilocoError: ``STORAGE_FAILED``. The model may then be partly overwritten.
     """
-    names = {"model", "optimizer", *map(_own_key, others)}
+    names = {"model", "optimizer", *(_key_of(name, _rank()) for name in others)}
     reader = HuggingFaceStorageReader(str(folder))
     with _convert_errors(folder, "reading"):
         all_metadata = reader.read_metadata().state_dict_metadata
@@ -139,7 +139,7 @@ def load_checkpoint(
         options=StateDictOptions(strict=False),  # A parameter that was never trained has no state.
     )
     for name, other in others.items():
-        other.load_state_dict(states[_own_key(name)])
+        other.load_state_dict(states[_key_of(name, _rank())])
 
 
 def _shared_states(model: nn.Module, optimizer: Optimizer) -> dict[str, object]:
@@ -177,8 +177,8 @@ def _untie(tensors: _Tensors) -> None:
 def _check_ranks(folder: Path, others: Collection[str], keys: Collection[str]) -> None:
     """Raises on every rank if added ranks have no saved state, so that no rank hangs."""
     last_rank = dist.get_world_size() - 1 if dist.is_initialized() else 0
-    saved = [name for name in others if _key_of_rank(name, 0) in keys]
-    if incomplete := [name for name in saved if _key_of_rank(name, last_rank) not in keys]:
+    saved = [name for name in others if _key_of(name, 0) in keys]
+    if incomplete := [name for name in saved if _key_of(name, last_rank) not in keys]:
         raise UsageError(
             Reason.CONFIG_INVALID,
             f"{folder} has {', '.join(incomplete)} for fewer than {last_rank + 1} ranks; load "
@@ -210,12 +210,8 @@ def _convert_errors(folder: Path, doing: str) -> Iterator[None]:
             ) from error
 
 
-def _own_key(name: str) -> str:
-    """Returns a name unique to this rank, because DCP deduplicates equal names."""
-    return _key_of_rank(name, _rank())
-
-
-def _key_of_rank(name: str, rank: int) -> str:
+def _key_of(name: str, rank: int) -> str:
+    """Returns a name unique to a rank, because DCP deduplicates equal names."""
     return f"{name}@rank{rank}"
 
 

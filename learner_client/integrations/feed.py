@@ -9,7 +9,7 @@ import itertools
 from collections.abc import Iterator
 from typing import Any
 
-from learner_client.core.trainer_count import Count
+from learner_client.core.trainer_count import Count, Data
 from learner_client.data.loaders.inspection import length_of
 from learner_client.services.batches import Batches
 
@@ -38,6 +38,15 @@ class Feed:
         if count.is_shifted and count.epoch_batches == length_of(self.loader):
             self._window_batches = count.epoch_batches
             self._num_done = num_done
+
+    def classify(self, _recorded: Count | None) -> Data:
+        """Tells how the data relates to the record. ``COUNTED`` data has resumed uncompared."""
+        if (match := self.reader.match) is None:
+            return Data.NEW
+        if match.doubt:
+            return Data.COUNTED
+        position = self.reader.resumed_from
+        return Data.EARLIER if position is None or position.is_idle else Data.LATEST
 
     def on_trained(self, num_batches: int) -> None:
         """Counts batches as trained. The trainers read ahead, to recognize an epoch's last."""

@@ -18,15 +18,19 @@ import functools
 import inspect
 import logging
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
+import torch
 from accelerate.data_loader import DataLoaderDispatcher
 from accelerate.utils import parse_flag_from_env
+from torch import Tensor
 from torch.distributed.fsdp import FullyShardedDataParallel
 from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
+from transformers.trainer_pt_utils import find_batch_size
 
 from decoupled_diloco.errors import Reason, UsageError
+from learner_client import Island, Learner
 from learner_client.checkpoint.schedulers import plain_scheduler
 from learner_client.core.trainer_count import Count
 from learner_client.data.loaders.inspection import follows_local_step, length_of, swap_attributes
@@ -37,12 +41,11 @@ from learner_client.integrations.huggingface_loop import (
     find_sampler,
     unwrap_loader,
 )
-from learner_client.integrations.huggingface_step import StepMeter
 from learner_client.integrations.leasing import LeasedFeed, Limits
 from learner_client.integrations.loading import ShardedStream
 from learner_client.integrations.schedule import Span, can_follow, span_of
 from learner_client.integrations.splitting import share_of
-from learner_client.integrations.tokens import CountTokens
+from learner_client.integrations.tokens import CountTokens, choose_count
 from learner_client.integrations.unchanged import wrap_method
 from learner_client.model.deepspeed import inner_optimizer, is_engine
 from learner_client.private_names import has_names
@@ -79,9 +82,7 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
         super().__init__(**options)
         self._given_count_tokens = count_tokens
 
-    def on_init_end(
-        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
-    ) -> None:
+    def on_init_end(self, *_: Any, **kwargs: Any) -> None:
         """Prepares to split the data of the Trainer that is being created."""
         # No later hook runs before the Trainer plans its epochs by the loader's length.
         if self.split_data and (trainer := _calling_trainer()) is not None:
@@ -126,8 +127,9 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
         if is_resumed and is_stream and not args.ignore_data_skip:
             raise _conflict("a ShardedStream skips what was trained; set ignore_data_skip=True")
         self.tokenizer = kwargs.get("processing_class")
-        self._join_with(kwargs["model"], kwargs["optimizer"], is_resumed=is_resumed)
-        self._choose_data(loader, has_own_order=is_stream or args.data_seed is not None)
+        trainer = _calling_trainer()
+        self._join_with(trainer, kwargs["model"], kwargs["optimizer"], is_resumed=is_resumed)
+        self._choose_data(trainer, loader, has_own_order=is_stream or args.data_seed is not None)
         is_run_new = not (self.learner.global_step or self.learner.local_step)
         is_unindexed = self._leased is not None and not length_of(loader)
         if (sampler is not None or is_unindexed) and is_resumed and is_run_new:
@@ -142,14 +144,15 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
         if span is not None and 0 < args.warmup_steps < 1:
             # A span's warm-up keeps its length. One given as a fraction must stretch instead.
             span = dataclasses.replace(span, warmup=0)
-        control.should_training_stop |= self._continue_trainer(loader, scheduler, span).is_complete
-        self._measure_steps()
+        count = self._continue_trainer(trainer, loader, scheduler, span)
+        control.should_training_stop |= count.is_complete
+        self._meter = meter = StepMeter(trainer, self.learner, self._given_count_tokens)
+        self.while_joined.enter_context(wrap_method(trainer, "get_batch_samples", meter.fetch))
+        self.while_joined.enter_context(wrap_method(trainer, "training_step", meter.train))
         if can_follow(scheduler):
             self._drive_and_warn(scheduler, span)
 
-    def on_step_begin(
-        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
-    ) -> None:
+    def on_step_begin(self, *_: Any, **kwargs: Any) -> None:
         """At the first step, restores ``ignore_data_skip`` and the checkpoint's random state."""
         self._until_first_step.close()
 
@@ -169,8 +172,7 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
             # The Trainer evaluates before it saves, and SIGTERM leaves no time for both.
             if is_due and self.learner.status.detail != "SIGTERM":
                 control.should_evaluate = True
-        if self._leased is not None:
-            self._loop.after_step()
+        self._loop.after_step()
 
     def on_log(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
@@ -194,57 +196,40 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
                 self._adopt_last()
         self.saved_to(args.output_dir)  # Marks the folder unless it gets the run's final model.
 
-    def _measure_steps(self) -> None:
-        trainer = _calling_trainer()
-        self._meter = meter = StepMeter(trainer, self.learner, self._given_count_tokens)
-        self.while_joined.enter_context(wrap_method(trainer, "get_batch_samples", meter.fetch))
-        self.while_joined.enter_context(wrap_method(trainer, "training_step", meter.train))
-
-    def _join_with(self, model: Any, optimizer: Any, *, is_resumed: bool) -> None:
+    def _join_with(self, trainer: Any, model: Any, optimizer: Any, *, is_resumed: bool) -> None:
         """Joins with DeepSpeed's engine if there is one, or else with model and optimizer."""
-        trainer = _calling_trainer()
-        engine: Any = getattr(trainer, "model_wrapped", None)
         # The Trainer saves its collator's tokenizer if it has no other.
-        collator_tokenizer = getattr(getattr(trainer, "data_collator", None), "tokenizer", None)
+        collator_tokenizer = getattr(trainer.data_collator, "tokenizer", None)
         is_saved = self.tokenizer is None and hasattr(collator_tokenizer, "save_pretrained")
         defaults: dict[str, Any] = {"tokenizer": collator_tokenizer} if is_saved else {}
         # With save_only_model, a checkpoint has no optimizer state.
-        if is_engine(engine):
-            self.join(
-                engine, is_resumed=is_resumed and bool(inner_optimizer(engine).state), **defaults
-            )
+        if is_engine(engine := trainer.model_wrapped):
+            has_state = is_resumed and bool(inner_optimizer(engine).state)
+            self.join(engine, is_resumed=has_state, **defaults)
         else:
             self.join(model, optimizer, is_resumed=is_resumed and bool(optimizer.state), **defaults)
 
     def _split_loader_of(self, trainer: Trainer) -> None:
         """Gives the Trainer the loader of shard 0, until the join tells the learner's shard."""
         make_loader = trainer.get_train_dataloader
+        fetch_num_shards = functools.cache(self._fetch_num_shards)
 
         def make_shard_loader(shard: int, num_shards: int) -> Any:
             whole = trainer.train_dataset
-            trainer.train_dataset = None if whole is None else share_of(whole, shard, num_shards)
-            try:
+            share = None if whole is None else share_of(whole, shard, num_shards)
+            with swap_attributes(trainer, train_dataset=share):
                 return make_loader()
-            finally:
-                trainer.train_dataset = whole
 
         def make_first_loader() -> Any:
-            loader = make_shard_loader(0, num_learners())
+            loader = make_shard_loader(0, fetch_num_shards())
             # Our sampler splits the data itself, so its indices are those of the whole data set.
             return loader if find_sampler(loader) is None else make_loader()
-
-        @functools.cache
-        def num_learners() -> int:
-            return self._fetch_before_join(
-                lambda x: x.num_learners if x.data_mode == "shards" else 1
-            )
 
         trainer.get_train_dataloader = make_first_loader
         self._make_shard_loader = make_shard_loader
 
-    def _choose_data(self, loader: Any, *, has_own_order: bool) -> None:
+    def _choose_data(self, trainer: Any, loader: Any, *, has_own_order: bool) -> None:
         """Leases the Trainer's data, or else points its loader at this learner's shard."""
-        trainer = _calling_trainer()
         args = trainer.args
         run = self.learner.settings
         num_batches = length_of(loader)
@@ -263,21 +248,20 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
             own = self._make_shard_loader(self.learner.shard, run.num_learners)
             vars(loader).update(vars(own))  # The Trainer already holds this object.
         elif self.split_data:
-            error = _conflict(
+            raise self._leave_for_conflict(
                 "split_data needs the callback before training starts; pass it to the Trainer's "
                 "constructor, or use `with diloco.added_to(trainer)` instead of add_callback"
             )
-            self.__exit__(UsageError, error, None)
-            raise error
         elif run.num_learners > 1 and not has_own_order:
             _LOG.warning(
                 "with data_mode = shards, Trainers with the same data and seed train on the same "
                 "batches; pass split_data=True, or give each learner data of its own"
             )
 
-    def _continue_trainer(self, loader: Any, scheduler: Any, span: Span | None) -> Count:
+    def _continue_trainer(
+        self, trainer: Any, loader: Any, scheduler: Any, span: Span | None
+    ) -> Count:
         """Moves the Trainer and its data to the recorded position, and returns its count."""
-        trainer = _calling_trainer()
         args = trainer.args
         leased = self._leased
         loop = TrainerLoop(trainer, loader)
@@ -311,6 +295,7 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
             schedulers=[scheduler],
             can_go_back=loop.can_add_epochs(own),
             loader=loader,
+            update_place=loop.update_place,
         )
         self._continue_plateaus([scheduler], own)
         loop.move_to(count)
@@ -336,8 +321,93 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
             checkpoint = _calling_variables().get("resume_from_checkpoint")
             self._until_first_step.callback(trainer._load_rng_state, checkpoint)
 
-    def _update_place(self, count: Count) -> Count:
-        return self._loop.update_place(count)
+
+class StepMeter:
+    """Adds up each step's tokens and loss on their device, by way of `fetch` and `train`.
+
+    The Trainer must have resumed, since tokens count from its present total. The script's own
+    ``count_tokens`` replaces all other counts. An island adds up the tokens that its data-parallel
+    ranks report, and weights each rank's loss by its tokens.
+    """
+
+    def __init__(
+        self, trainer: Any, learner: Learner | Island, count_tokens: CountTokens | None
+    ) -> None:
+        self._trainer = trainer
+        self._data_parallel = learner.data_parallel if isinstance(learner, Island) else (0, 1)
+        self._given_count_tokens = count_tokens
+        self._tokens_seen = int(trainer.state.num_input_tokens_seen)
+        self._token_counts: list[int | Tensor] = []
+        self._unknown_batches: list[Any] = []
+        self._losses: list[Tensor] = []
+        # It may refuse a batch without the model's main input, so it runs only at the step's end:
+        # a subclass of the Trainer may have counted the batch by then.
+        self._count_unknown = choose_count(learner, self._count_samples)
+
+    def fetch(self, get_batch_samples: Callable[..., Any], *args: Any) -> Any:
+        """Wraps the Trainer's method that takes one step's batches, and counts their tokens."""
+        batches, num_items = get_batch_samples(*args)
+        self._token_counts = []
+        self._unknown_batches = []
+        for batch in batches:
+            if (count := (self._given_count_tokens or self._count_main_input)(batch)) is not None:
+                self._token_counts.append(count)
+            else:  # The step may remove keys from its batch.
+                self._unknown_batches.append(dict(batch) if isinstance(batch, Mapping) else batch)
+        return batches, num_items
+
+    def train(self, training_step: Callable[..., Tensor], *args: Any, **kwargs: Any) -> Tensor:
+        """Wraps the Trainer's method that returns one batch's part of the step's loss."""
+        loss = training_step(*args, **kwargs)
+        # A CUDA graph would overwrite its output with the next batch's.
+        self._losses.append(loss.detach().to(torch.float32, copy=True))
+        return loss
+
+    def take_loss(self) -> Tensor | None:
+        """Returns the loss that the Trainer would log for this step alone. All ranks call it."""
+        if not self._losses:
+            return None
+        loss = torch.stack(self._losses).sum()
+        self._losses = []
+        # The Trainer may have weighted each rank's loss by its tokens already. All ranks report the
+        # same mean, so that the island's weighting does not apply a second time.
+        mean: Tensor = self._trainer.accelerator.reduce(loss, "mean")
+        return mean
+
+    def take_tokens(self) -> int | Tensor:
+        """Returns the tokens that this rank reports for the step.
+
+        Raises:
+            UsageError: as the function of `choose_count`.
+        """
+        num_seen = int(self._trainer.state.num_input_tokens_seen) - self._tokens_seen
+        self._tokens_seen += num_seen
+        # The Trainer's total rises only if it counts, as with `include_num_input_tokens_seen`.
+        if num_seen > 0 and self._given_count_tokens is None:
+            # The Trainer has summed over all ranks, also over those that share a batch. An island
+            # sums again over its data-parallel ranks, so only the first passes the tokens.
+            data_rank, num_data_ranks = self._data_parallel
+            if data_rank != 0:
+                return 0
+            return int(num_seen * num_data_ranks // self._trainer.args.world_size)
+        return sum([*self._token_counts, *(self._count_unknown(x) for x in self._unknown_batches)])
+
+    def _count_main_input(self, batch: Any) -> int | Tensor | None:
+        """Counts the tokens without padding. The Trainer's own count would wait for the device."""
+        name = getattr(self._trainer.model, "main_input_name", "input_ids")
+        if not isinstance(batch, Mapping) or name not in batch:
+            return None
+        # With packing, a mask may number the documents, or have an entry for each pair of tokens.
+        mask = batch.get("attention_mask")
+        if isinstance(mask, Tensor) and mask.ndim <= getattr(batch[name], "ndim", 2):
+            return torch.sum(mask != 0)
+        padding = getattr(self._trainer.processing_class, "pad_token_id", None)
+        if padding is not None:
+            return torch.sum(batch[name] != padding)
+        return int(batch[name].numel())
+
+    def _count_samples(self, batch: Any) -> int:
+        return int(find_batch_size(batch) or self._trainer.args.train_batch_size)
 
 
 def _calling_trainer() -> Any:

@@ -23,7 +23,7 @@ from learner_client.data.loaders import inspection
 from learner_client.data.loaders.inspection import with_sampler
 from learner_client.integrations.feed import Feed
 from learner_client.integrations.leasing import LeasedFeed
-from learner_client.integrations.loading import FleetBatchSampler, is_fleet_sampler
+from learner_client.integrations.loading import FleetBatchSampler
 from learner_client.integrations.unchanged import wrap_method
 
 
@@ -32,7 +32,9 @@ def find_sampler(loader: Any) -> FleetBatchSampler | None:
     batches = getattr(loader, "batch_sampler", None)
     if isinstance(batches, BatchSamplerShard):
         batches = batches.batch_sampler
-    return batches if is_fleet_sampler(batches) else None
+    # A subclass with its own iteration may regroup the samples.
+    is_ours = getattr(type(batches), "__iter__", None) is FleetBatchSampler.__iter__
+    return batches if is_ours else None
 
 
 def unwrap_loader(loader: Any) -> Any:

@@ -35,7 +35,7 @@ from learner_client.integrations.lightning_loop import FitLoop
 from learner_client.integrations.schedule import FleetSchedule, Span, can_follow, move, span_of
 from learner_client.integrations.splitting import loader_of_share
 from learner_client.integrations.tokens import CountTokens, choose_count
-from learner_client.integrations.unchanged import own_folder_name
+from learner_client.integrations.unchanged import own_folder_name, wrap_method
 from learner_client.services.saved_model import MarkPlace
 
 
@@ -144,11 +144,8 @@ class DilocoCallback(LearnerCallback, Callback):
                 # Lightning goes on stepping this one, but the record has changed the epoch.
                 move(config.scheduler, trainer.current_epoch // config.frequency)
         self._continue_plateaus(_schedulers_of(trainer), own)
-        if (
-            self.is_script_unchanged
-            and trainer.max_epochs == -1
-            and not (self.run_steps or own.limit)
-        ):
+        is_endless = trainer.max_epochs == -1 and not (self.run_steps or own.limit)
+        if is_endless and self.is_script_unchanged:
             self._trainer_record.warn(
                 Reason.TRAINER_LENGTH,
                 "neither the trainer nor the run has a length, so it trains until it is stopped; "
@@ -164,14 +161,13 @@ class DilocoCallback(LearnerCallback, Callback):
             self._feed.on_trained(1)
         if batch is not None:  # Or else Lightning has skipped it.
             self._count_batch(trainer, pl_module, outputs, batch)
-        if (leased := self._leased) is not None and not (
-            trainer.should_stop or _is_at_limit(trainer, leased)
-        ):
+        if (leased := self._leased) is None:
+            return
+        if not (trainer.should_stop or _is_at_limit(trainer, leased)):
             leased.settle()
             if leased.is_complete or leased.is_stopped:
                 _stop(trainer)
-        if leased is not None:
-            self._loop.set_epoch_over(is_over=leased.is_epoch_over or leased.is_last_batch)
+        self._loop.set_epoch_over(is_over=leased.is_epoch_over or leased.is_last_batch)
 
     def _count_batch(
         self, trainer: Trainer, pl_module: LightningModule, outputs: Any, batch: Any
@@ -273,16 +269,13 @@ class DilocoCallback(LearnerCallback, Callback):
         several ranks before that.
         """
         learner = self.learner
-        strategy = trainer.strategy
-        process = strategy.process_dataloader
 
-        def split(loader: object) -> object:
+        def split(process: Callable[[object], object], loader: object) -> object:
             if trainer.training:
                 loader = loader_of_share(loader, learner.shard, learner.settings.num_learners)
             return process(loader)
 
-        strategy.process_dataloader = split
-        self.while_joined.callback(delattr, strategy, "process_dataloader")
+        self.while_joined.enter_context(wrap_method(trainer.strategy, "process_dataloader", split))
         self._loop.drop_loader()  # `estimated_stepping_batches` may have created it already.
 
     def _continue_trainer(self, trainer: Trainer, own: Count, lengths: Sequence[float]) -> None:
@@ -312,6 +305,7 @@ class DilocoCallback(LearnerCallback, Callback):
             schedulers=_schedulers_of(trainer),
             can_go_back=not loop.has_restored_loader,
             loader=None if is_reloaded else trainer.train_dataloader,
+            update_place=loop.update_place,
         )
         if loop.has_restored_loader and count.step > own.step:
             self._trainer_record.warn(
@@ -374,9 +368,6 @@ class DilocoCallback(LearnerCallback, Callback):
         elif not self._is_training:
             last_trained_epoch = count.epoch - 1 if count.batch == 0 else count.epoch
             self._loop.set_sampler_epoch(last_trained_epoch)
-
-    def _update_place(self, count: Count) -> Count:
-        return self._loop.update_place(count)
 
     def _begin_step(self, trainer: Trainer) -> None:
         self._step_began_at: int = trainer.global_step

@@ -109,11 +109,8 @@ class FitLoop:
         self.has_restored_loader = bool(self._fit_loop._combined_loader_states_to_load)
         load_states()
         combined = self._fit_loop._combined_loader
-        stack.enter_context(
-            inspection.swap_attributes(
-                combined, _flattened=[*map(_EmptyLoader, combined.flattened)]
-            )
-        )
+        stand_ins = [_EmptyLoader(loader) for loader in combined.flattened]
+        stack.enter_context(inspection.swap_attributes(combined, _flattened=stand_ins))
 
     def _start_epoch(self, start: Callable[[Any], None], fetcher: Any) -> None:
         """Starts an epoch at the batch from `move_to`, and starts a loader that was held back."""
@@ -167,19 +164,16 @@ class FitLoop:
     def lease_from(self, feed: LeasedFeed, on_epoch: Callable[[], None]) -> Iterator[None]:
         """Lets a feed end the epochs, and calls ``on_epoch`` before the first batch of each."""
         epoch_loop = self._epoch_loop
-        max_steps = epoch_loop.max_steps
         with (
+            inspection.swap_attributes(epoch_loop, max_steps=epoch_loop.max_steps),
             wrap_method(epoch_loop, "on_run_start", self._start_leased, feed, on_epoch),
             wrap_method(epoch_loop, "_should_check_val_fx", self._should_validate),
             wrap_method(
                 epoch_loop, "_num_ready_batches_reached", lambda _: self._trainer.is_last_batch
             ),
         ):
-            try:
-                self._lift_limit(feed)
-                yield
-            finally:
-                epoch_loop.max_steps = max_steps
+            self._lift_limit(feed)
+            yield
 
     def _start_leased(
         self, _: object, feed: LeasedFeed, on_epoch: Callable[[], None], fetcher: Any

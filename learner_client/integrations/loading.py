@@ -17,7 +17,7 @@ import functools
 import weakref
 import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence, Sized
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeGuard
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from torch.utils.data import Sampler
 
@@ -385,8 +385,3 @@ def _locate(reader: Learner | Island | LearnerCallback) -> tuple[SourceCounts, i
     if learner.settings.data_mode == "leases":
         raise UsageError(Reason.CONFIG_CONFLICT, "the leases hold the sampler's position")
     return counts_of(learner)
-
-
-def is_fleet_sampler(batches: object) -> TypeGuard[FleetBatchSampler]:
-    """Whether it is a `FleetBatchSampler`, and no subclass that may regroup the samples."""
-    return getattr(type(batches), "__iter__", None) is FleetBatchSampler.__iter__

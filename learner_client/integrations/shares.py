@@ -56,13 +56,13 @@ def counts_of(reader: Learner | Island | LearnerCallback) -> tuple[SourceCounts,
 
 def place_of(reader: Learner | Island | LearnerCallback, meter: SourceMeter) -> SharePlace:
     """Returns the reader's place in a source. Raises as ``rank_shard``."""
-    counts, num_shares = counts_of(reader)
-    index, _ = _share_of(reader)
-    run = learner_of(reader).settings
+    index, num_shares = _share_of(reader)
+    learner = learner_of(reader)
+    run = learner.settings
     return SharePlace(
         index,
         num_shares,
-        num_trained=counts.samples_before(meter, num_shares),
+        num_trained=learner._position.sources.samples_before(meter, num_shares),
         num_learners=run.num_learners,
         is_by_files=run.data_mode == "shards",
     )

@@ -31,6 +31,7 @@ from torchtitan.tools.logging import logger
 from torchtitan.trainer import Trainer
 
 from learner_client.core.trainer_count import Count
+from learner_client.data.loaders.inspection import swap_attributes
 from learner_client.integrations.callback import LearnerCallback
 from learner_client.integrations.schedule import can_follow, span_of
 from learner_client.integrations.splitting import share_of
@@ -158,15 +159,13 @@ class _TitanCallback(LearnerCallback):
 
     def _load_model_and_optimizer(self, load: Callable[[], bool]) -> bool:
         try:
-            with self._load_only(lambda name: name not in (_LOADER, _SCHEDULER)):
-                return load()
+            return self._load_only(load, lambda name: name not in (_LOADER, _SCHEDULER))
         except CheckpointException:
             if not self._trainer.config.checkpoint.last_save_model_only:
                 raise
         # A run that was complete has been extended, or this island restarts after its last save.
         logger.warning("The checkpoint is not complete, so only its model is loaded.")
-        with self._load_only(lambda name: name == _MODEL):
-            return load()
+        return self._load_only(load, lambda name: name == _MODEL)
 
     def _continue_data(self, load: Callable[[], bool], step: int) -> None:
         """Builds the loader of this island's share, and moves it past the data it has trained.
@@ -181,8 +180,7 @@ class _TitanCallback(LearnerCallback):
         is_usable = 0 < trainer.step <= step  # A restored run may be behind the checkpoint.
         if is_usable and _LOADER not in trainer.config.checkpoint.exclude_from_loading:
             try:
-                with self._load_only(lambda name: name == _LOADER):
-                    load()
+                self._load_only(load, lambda name: name == _LOADER)
                 loaded_step = trainer.step
             except CheckpointException, AssertionError:
                 logger.warning(
@@ -217,22 +215,15 @@ class _TitanCallback(LearnerCallback):
         if config.checkpoint.enable:
             trainer.checkpointer.states[_LOADER] = trainer.dataloader
 
-    @contextlib.contextmanager
-    def _load_only(self, is_wanted: Callable[[str], bool]) -> Iterator[None]:
-        """Restricts the checkpointer to some of its states."""
+    def _load_only(self, load: Callable[[], bool], is_wanted: Callable[[str], bool]) -> bool:
+        """Loads only some of the checkpointer's states."""
         checkpointer = self._trainer.checkpointer
         if not checkpointer.enable:
-            yield
-            return
-        states = checkpointer.states
-        excluded = checkpointer.exclude_from_loading
-        checkpointer.states = {k: x for k, x in states.items() if is_wanted(k)}
-        checkpointer.exclude_from_loading = [k for k in excluded if is_wanted(k)]
-        try:
-            yield
-        finally:
-            checkpointer.states = states
-            checkpointer.exclude_from_loading = excluded
+            return load()
+        states = {name: x for name, x in checkpointer.states.items() if is_wanted(name)}
+        excluded = list(filter(is_wanted, checkpointer.exclude_from_loading))
+        with swap_attributes(checkpointer, states=states, exclude_from_loading=excluded):
+            return load()
 
     def _follow_run(self) -> None:
         """Fits the schedule to the run, whose end replaces ``training.steps`` if it has one."""
@@ -267,7 +258,6 @@ def _split_in_two_levels(share: int, num_shares: int, num_shards: int) -> Iterat
     number of ranks. Islands of different sizes would then train on the same data.
     """
     original = distributed.split_dataset_by_node
-    name = "split_dataset_by_node"
     own_rank, shard = divmod(share, num_shards)
 
     def split(dataset: Any, rank: int, world_size: int) -> Any:
@@ -280,15 +270,11 @@ def _split_in_two_levels(share: int, num_shares: int, num_shards: int) -> Iterat
         return original(dataset, rank, world_size)
 
     # Modules that have imported the function by name each hold a reference of their own.
-    modules = list(sys.modules.values())
-    users = [x for x in modules if getattr(x, "__dict__", {}).get(name) is original]
-    for module in users:
-        setattr(module, name, split)
-    try:
+    with contextlib.ExitStack() as stack:
+        for module in list(sys.modules.values()):
+            if getattr(module, "__dict__", {}).get("split_dataset_by_node") is original:
+                stack.enter_context(swap_attributes(module, split_dataset_by_node=split))
         yield
-    finally:
-        for module in users:
-            setattr(module, name, original)
 
 
 def main() -> None:

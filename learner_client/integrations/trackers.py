@@ -10,7 +10,6 @@ import os
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping
 from pathlib import Path
-from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Self
 
 from decoupled_diloco.errors import Reason, UsageError
@@ -118,15 +117,10 @@ class Trackers:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *exc_info: Any) -> None:  # noqa: ANN401
         try:
             # W&B uses the exception to mark the run as crashed.
-            self._open.__exit__(kind, error, traceback)
+            self._open.__exit__(*exc_info)
         except Exception:
             _LOG.exception("a tracker could not write its last points")
 

@@ -29,10 +29,9 @@ _CLOCK_TICK_S: Final = 0.02
 
 
 class MarkPlace(Enum):
-    """Where a folder's mark goes: inside as `MARK_FILE`, or beside it and named after it."""
+    """Where a folder's mark goes: inside as `MARK_FILE`, or also beside it and named after it."""
 
     INSIDE = auto()
-    BESIDE = auto()
     BOTH = auto()
 
 
@@ -102,8 +101,6 @@ class SavedModel:
     def with_folder(self, folder: Path, place: MarkPlace) -> Self:
         """Returns the record with a folder to which the trainer has just saved."""
         saved = replace(self, folders=self.folders | {str(folder): time.time()})
-        if place is MarkPlace.BESIDE:
-            return replace(saved, marked_beside=sorted({*self.marked_beside, str(folder)}))
         if place is MarkPlace.BOTH:
             return replace(saved, marked_twice=sorted({*self.marked_twice, str(folder)}))
         return saved

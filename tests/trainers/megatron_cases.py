@@ -25,8 +25,7 @@ from safetensors.torch import load_file, save_file
 from decoupled_diloco.errors import UsageError
 from examples import megatron_gpt as gpt
 from learner_client import Island, OptimizerState, RunSettings
-from learner_client.integrations.megatron import MegatronCallback
-from learner_client.integrations.megatron_placement import MegatronPlacement
+from learner_client.integrations.megatron import MegatronCallback, MegatronPlacement
 from tests.trainers.launched import EXAMPLES
 
 TEXT = torch.tensor(list((EXAMPLES.parent / "LICENSE").read_bytes()))

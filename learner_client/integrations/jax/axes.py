@@ -7,18 +7,17 @@ a layer as ``[stack, out, in]``, a table as ``[stack, lookup, out]``, and anythi
 A piece refers to the axes of the run's tensor, and a box to the axes of the leaf.
 """
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator, Mapping
 from fnmatch import fnmatchcase
 from math import prod
-from typing import Final
+from typing import Final, NamedTuple
 
 import jax
 
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.layout import Piece, Role, TensorSpec
 from learner_client.errors import some_of
-from learner_client.model.boxes import Box, whole_box
+from learner_client.model.boxes import Box, boxes_between
 from learner_client.model.recipes import Recipe
 
 _VECTOR: Final = "vector"
@@ -28,8 +27,7 @@ _FLAX_MATRICES: Final = {"kernel": "in out", "embedding": "lookup out"}
 _FLAX_VECTORS: Final = ("bias", "scale")
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class LeafForm:
+class LeafForm(NamedTuple):
     """Relates a leaf to the run's tensor.
 
     Attributes:
@@ -63,7 +61,7 @@ class LeafForm:
         They follow each other along ``piece.dim``.
         """
         cut = self.groups[piece.dim] if self.groups else ()  # A scalar has no axes.
-        for bounds in _cover_range([self.shape[axis] for axis in cut], piece.start, piece.stop):
+        for bounds in boxes_between([self.shape[axis] for axis in cut], piece.start, piece.stop):
             narrowed = dict(zip(cut, bounds, strict=True))
             yield tuple(narrowed.get(axis, (0, size)) for axis, size in enumerate(self.shape))
 
@@ -84,6 +82,7 @@ def describe_leaves(
     axes = _check_declaration("axes", axes, list(leaves))
     tied = _check_declaration("tied", tied, list(leaves))
     forms = []
+    owners: dict[str, str] = {}
     for name, leaf in leaves.items():
         text = next(_find_matches(name, axes), _default_axes(name, leaf.ndim))
         groups = _group_axes(name, leaf.shape, _VECTOR if text is None else text)
@@ -94,15 +93,14 @@ def describe_leaves(
             role=Role.EMBEDDING if "lookup" in groups else Role.BODY,
             aliases=tuple(_find_matches(name, tied)),
         )
-        form = LeafForm(
-            name=name,
-            shape=leaf.shape,
-            groups=tuple(groups.values()),
-            spec=spec,
-            is_known=text is not None,
-        )
-        forms.append(form)
-    _check_distinct(forms)
+        for called in (spec.name, *spec.aliases):
+            if called in owners:
+                raise _invalid(
+                    f"{owners[called]!r} and {name!r} are both called {called!r} in the run; "
+                    "rename and tied must give each name once"
+                )
+            owners[called] = name
+        forms.append(LeafForm(name, leaf.shape, (*groups.values(),), spec, text is not None))
     return forms
 
 
@@ -131,18 +129,6 @@ def _check_declaration(
                 f"{argument} has {pattern!r}, which matches no leaf; the names are {some_of(names)}"
             )
     return given
-
-
-def _check_distinct(forms: Sequence[LeafForm]) -> None:
-    owners: dict[str, str] = {}
-    for form in forms:
-        for name in (form.spec.name, *form.spec.aliases):
-            if name in owners:
-                raise _invalid(
-                    f"{owners[name]!r} and {form.name!r} are both called {name!r} in the run; "
-                    "rename and tied must give each name once"
-                )
-            owners[name] = form.name
 
 
 def _find_matches(name: str, declared: Mapping[str, str]) -> Iterator[str]:
@@ -176,24 +162,6 @@ def _group_axes(name: str, shape: tuple[int, ...], text: str) -> dict[str, tuple
         for kind in _AXIS_KINDS
         if kind in words
     }
-
-
-def _cover_range(shape: Sequence[int], start: int, stop: int) -> Iterator[Box]:
-    """Yields the boxes that hold a range of an array's elements, in row-major order."""
-    if not shape:
-        yield ()
-        return
-    row_size = prod(shape[1:])
-    while start < stop:
-        row, offset = divmod(start, row_size)
-        if not offset and (num_rows := (stop - start) // row_size):
-            yield ((row, row + num_rows), *whole_box(shape[1:]))
-            start += num_rows * row_size
-        else:
-            length = min(row_size - offset, stop - start)
-            for inner in _cover_range(shape[1:], offset, offset + length):
-                yield ((row, row + 1), *inner)
-            start += length
 
 
 def _invalid(message: str) -> UsageError:

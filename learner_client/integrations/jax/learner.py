@@ -12,7 +12,7 @@ import numpy as np
 from decoupled_diloco.errors import Reason, UsageError
 from learner_client.checkpoint.registry import Registry
 from learner_client.errors import some_of
-from learner_client.integrations.jax.axes import LeafForm, describe_leaves
+from learner_client.integrations.jax.axes import describe_leaves
 from learner_client.integrations.jax.buffers import TreeBuffers, name_buffers
 from learner_client.integrations.jax.misplaced import CopyCheck, check_statistics
 from learner_client.integrations.jax.parameters import TreeParameters
@@ -148,7 +148,13 @@ class JaxLearner(Learner):
         self._previous_step_marker: jax.Array | None = None
         super().__init__(self._parameters, inner_state=self._inner, **options)
         self._watchdog.has_computed = NewArrays().have_appeared
-        _warn_of_params(forms)
+        if unknown := [form.name for form in forms if not form.is_known]:
+            _LOG.warning(
+                "the axes of %s are not declared, so the outer optimizer takes them for vectors, "
+                "which may cost loss; pass axes={PATTERN: 'in out'}, with one word for each "
+                "axis, or 'vector'",
+                some_of(unknown),
+            )
 
     @property
     def params(self) -> PyTree:
@@ -278,17 +284,6 @@ class JaxLearner(Learner):
     def _call[T](self, name: str, work: Callable[[Session], T]) -> T:
         self._params.check_alive()
         return super()._call(name, work)
-
-
-def _warn_of_params(forms: Sequence[LeafForm]) -> None:
-    """Warns of the leaves that the outer optimizer would treat wrongly."""
-    if unknown := [form.name for form in forms if not form.is_known]:
-        _LOG.warning(
-            "the axes of %s are not declared, so the outer optimizer takes them for vectors, "
-            "which may cost loss; pass axes={PATTERN: 'in out'}, with one word for each "
-            "axis, or 'vector'",
-            some_of(unknown),
-        )
 
 
 class _State:

@@ -162,7 +162,7 @@ class TreeParameters:
         before = self._tree.leaves[form.name]
         after = write_box(before, box, form.order, *views)
         if self._is_replicated:
-            after = repeat_first(after)
+            after = place_like(after, _repeat_first(after))
         return after, self._state.shift_anchors(form.name, before, after)
 
     def _split(
@@ -206,11 +206,6 @@ def are_replicated(leaves: Collection[jax.Array]) -> bool:
     return is_replicated
 
 
-def repeat_first(leaf: jax.Array) -> jax.Array:
-    """Returns a leaf in which every copy has the values of the first."""
-    return place_like(leaf, _repeat_first(leaf))
-
-
 def _is_stacked(leaf: jax.Array) -> bool:
     num_devices = len(leaf.devices())
     has_row_each = num_devices > 1 and leaf.shape[:1] == (num_devices,)
@@ -219,4 +214,5 @@ def _is_stacked(leaf: jax.Array) -> bool:
 
 @jax.jit  # type: ignore[untyped-decorator]
 def _repeat_first(leaf: jax.Array) -> jax.Array:
+    """Returns a leaf in which every copy has the values of the first."""
     return jnp.broadcast_to(leaf[:1], leaf.shape)
