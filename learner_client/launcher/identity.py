@@ -209,8 +209,9 @@ def with_certificate(settings: LearnerSettings) -> LearnerSettings:
     if kept is not None and presence.exists(kept):
         with storage_errors(kept, "reading"):
             before = kept.read_text(errors="replace").strip()
-    folders = [Path(found) for found in sorted(glob.glob(settings.tls_pool), key=_by_number)]
-    folders.sort(key=lambda folder: folder.name != before)
+    found = map(Path, glob.glob(settings.tls_pool))
+    # The length puts ``learner-10`` after ``learner-9``.
+    folders = sorted(found, key=lambda x: (x.name != before, len(str(x)), str(x)))
     for folder in folders:
         if presence.exists(folder / TLS_FILES["tls_cert"]) and take(folder):
             if kept is not None and folder.name != before:
@@ -222,11 +223,6 @@ def with_certificate(settings: LearnerSettings) -> LearnerSettings:
         f"tls_pool {settings.tls_pool}: all of its {len(folders)} certificates are taken by other "
         "learners, or cannot be read; issue more, such as with `diloco certs fleet`",
     )
-
-
-def _by_number(path: str) -> tuple[int, str]:
-    """A sort key that puts ``learner-10`` after ``learner-9``."""
-    return len(path), path
 
 
 def take(path: Path, flags: int = os.O_RDONLY | os.O_DIRECTORY) -> bool:

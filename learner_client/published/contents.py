@@ -177,18 +177,14 @@ def _whole_model(
             f"the learners could not describe state_dict() ({described.state_dict_problem}), so "
             f"the tensors have the parameters' names; for other names, {_THROUGH_THE_MODEL}"
         )
-    if described.adapter_problem or (not described.adapters and _looks_like_peft(tensors)):
+    has_peft_names = any(name.startswith("base_model.model.") for name in tensors.parameters)
+    if described.adapter_problem or (has_peft_names and not described.adapters):
         why = described.adapter_problem or "the run does not describe one"
         notes.append(
             f"this is not an adapter that PEFT can load ({why}); to get one, {_THROUGH_THE_MODEL}"
         )
     kept = [tensor for name, tensor in tensors.held.items() if name not in gone]
     return Contents(tensors=kept + added, lacking=lacking, notes=notes)
-
-
-def _looks_like_peft(tensors: _Tensors) -> bool:
-    """Recognizes a PEFT model by its names, for a run that describes no adapter."""
-    return any(name.startswith("base_model.model.") for name in tensors.parameters)
 
 
 def _adapters(model: PublishedModel, tensors: _Tensors, described: ExportNames) -> list[Contents]:

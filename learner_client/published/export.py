@@ -9,12 +9,12 @@ from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
 
-import safetensors
-
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.files import fsync_path, make_private_folder, storage_errors
 from decoupled_diloco.storage import objects
 from decoupled_diloco.values.urls import Url
+from learner_client.checkpoint import locations
+from learner_client.checkpoint.locations import Location
 from learner_client.model.pretrained_files import CONFIG_FILE, TOKENIZER_FILES
 from learner_client.model.safetensors_io import LazyTensor, iter_file
 from learner_client.published.contents import Contents, Names, contents_of
@@ -35,13 +35,13 @@ _WEIGHTS: Final = re.compile(r"(adapter_|pytorch_)?model(-\d{5,}-of-\d{5,})?\.(s
 class Export(NamedTuple):
     """The weights' files that an export wrote, and the forms of the model that they hold."""
 
-    files: list[Path | Url]
+    files: list[Location]
     forms: list[Contents]
 
 
 def write_export(
     model: PublishedModel,
-    directory: Path | Url,
+    directory: Location,
     *,
     names: Names = "auto",
     as_float32: bool = False,
@@ -68,7 +68,7 @@ def write_export(
     """
     export = Export([], contents_of(model, names, as_float32=as_float32))
     export.forms[-1].files.update(other_files or {})
-    folders: dict[Path | Url, dict[str, objects.Blocks]] = {}
+    folders: dict[Location, dict[str, objects.Blocks]] = {}
     for contents in export.forms:
         folder = directory / contents.folder if contents.folder else directory
         _check_folder(folder, model, contents.files)
@@ -85,7 +85,7 @@ def write_export(
     return export
 
 
-def _check_folder(folder: Path | Url, model: PublishedModel, files: Mapping[str, bytes]) -> None:
+def _check_folder(folder: Location, model: PublishedModel, files: Mapping[str, bytes]) -> None:
     """Refuses a folder in which an export would replace or join another model's files."""
     if weights := weights_in(folder):
         # The files beside this run's weights belong to them, even if they have changed since.
@@ -95,12 +95,12 @@ def _check_folder(folder: Path | Url, model: PublishedModel, files: Mapping[str,
         if rivals & TOKENIZER_FILES:  # The files of two tokenizers must not be mixed.
             rivals |= TOKENIZER_FILES
         present = rivals & _names_in(folder)
-        foreign = [name for name in present if _read(folder / name) != files.get(name)]
+        foreign = [name for name in present if not _holds(folder / name, files.get(name))]
     if foreign:
         raise occupied(folder / min(foreign))
 
 
-def occupied(path: Path | Url) -> UsageError:
+def occupied(path: Location) -> UsageError:
     """Returns the error for another model's file in the folder of an export."""
     return UsageError(
         Reason.CONFIG_CONFLICT,
@@ -110,30 +110,23 @@ def occupied(path: Path | Url) -> UsageError:
     )
 
 
-def _is_export_of(model: PublishedModel, path: Path | Url) -> bool:
+def _is_export_of(model: PublishedModel, path: Location) -> bool:
     """Whether a file of weights names this run. Exports up to 0.8.0 have only its id."""
     try:
-        if isinstance(path, Url):
-            length = int.from_bytes(objects.read(path, 0, 8), "little")
-            header = json.loads(objects.read(path, 8, 8 + min(length, _MAX_HEADER_BYTES)))
-            metadata = header["__metadata__"]
-        else:
-            with storage_errors(path, "reading"), safetensors.safe_open(path, "pt") as file:
-                metadata = file.metadata()
+        length = int.from_bytes(locations.read_start(path, 8), "little")
+        header = locations.read_start(path, 8 + min(length, _MAX_HEADER_BYTES))[8:]
+        metadata = json.loads(header)["__metadata__"]
         uid = metadata.get("diloco_run_uid", model.run_uid)
         return (metadata["diloco_run_id"], uid) == (model.run_id, model.run_uid)
-    except safetensors.SafetensorError, ValueError, KeyError, TypeError, AttributeError:
+    except ValueError, KeyError, TypeError, AttributeError:
         return False
 
 
-def _read(path: Path | Url) -> bytes:
-    if isinstance(path, Url):
-        return objects.read(path)
-    with storage_errors(path, "reading"):
-        return path.read_bytes()
+def _holds(path: Location, data: bytes | None) -> bool:
+    return data is not None and locations.read_start(path, len(data) + 1) == data
 
 
-def write_files(directory: Path | Url, contents: Mapping[str, objects.Blocks]) -> None:
+def write_files(directory: Location, contents: Mapping[str, objects.Blocks]) -> None:
     """Writes files of a model by name, none of which appears before all are complete.
 
     The index and the configurations describe the other files, so they appear last. The new weights
@@ -151,12 +144,11 @@ def write_files(directory: Path | Url, contents: Mapping[str, objects.Blocks]) -
             for name in sorted(contents, key=lambda name: name in _LAST_FILES)
         ]
         # Without these, a crash between two commits leaves no loadable mix of two exports.
-        for name in {INDEX_FILE, ADAPTER_CONFIG_FILE} & _names_in(directory):
-            _remove(directory / name)
+        describing = {INDEX_FILE, ADAPTER_CONFIG_FILE} & _names_in(directory)
+        locations.remove(directory / name for name in describing)
         for commit in commits:
             commit()
-        for name in weights_in(directory) - contents.keys():
-            _remove(directory / name)
+        locations.remove(directory / name for name in weights_in(directory) - contents.keys())
         if isinstance(directory, Path):
             fsync_path(directory)
 
@@ -194,34 +186,30 @@ def _weight_files(
         name: iter_file(tensors, metadata) for name, tensors in shards.items()
     }
     if len(shards) > 1:
-        contents[INDEX_FILE] = _index(shards)
+        total = sum(tensor.num_bytes for tensors in shards.values() for tensor in tensors)
+        files = {tensor.name: name for name, tensors in shards.items() for tensor in tensors}
+        contents[INDEX_FILE] = _json({"metadata": {"total_size": total}, "weight_map": files})
     return contents
-
-
-def _index(shards: dict[str, list[LazyTensor]]) -> Iterator[bytes]:
-    total = sum(tensor.num_bytes for tensors in shards.values() for tensor in tensors)
-    files = {tensor.name: name for name, tensors in shards.items() for tensor in tensors}
-    return _json({"metadata": {"total_size": total}, "weight_map": files})
 
 
 def _json(value: object) -> Iterator[bytes]:
     yield (json.dumps(value, indent=2) + "\n").encode()
 
 
-def weights_in(directory: Path | Url) -> set[str]:
+def weights_in(directory: Location) -> set[str]:
     """Returns the names of a folder's files that hold a model or an adapter."""
     return set(filter(_WEIGHTS.fullmatch, _names_in(directory)))
 
 
-def _names_in(directory: Path | Url) -> set[str]:
-    if isinstance(directory, Url):
+def _names_in(directory: Location) -> set[str]:
+    if isinstance(directory, Url):  # An unrelated object may have a name that no `Url` can.
         return set(objects.sizes(directory))
     with storage_errors(directory, "reading"):
         return {path.name for path in directory.glob("*")}
 
 
 @contextmanager
-def _staged(target: Path | Url, blocks: objects.Blocks) -> Iterator[Callable[[], object]]:
+def _staged(target: Location, blocks: objects.Blocks) -> Iterator[Callable[[], object]]:
     """Writes a file invisibly, and yields a function that makes it visible."""
     if isinstance(target, Url):
         with objects.staged(target, blocks) as commit:
@@ -235,10 +223,3 @@ def _staged(target: Path | Url, blocks: objects.Blocks) -> Iterator[Callable[[],
         yield partial(temporary.replace, target)
     finally:
         temporary.unlink(missing_ok=True)
-
-
-def _remove(target: Path | Url) -> None:
-    if isinstance(target, Url):
-        objects.remove([target])
-    else:
-        target.unlink(missing_ok=True)

@@ -25,7 +25,7 @@ from learner_client.core.leadership import Move
 from learner_client.core.progress import Reminder
 from learner_client.core.retry import Backoff, is_fatal
 from learner_client.errors import some_of
-from learner_client.published.frozen_base import RecordedWeight
+from learner_client.published.loading import RecordedWeight
 from learner_client.published.model import PublishedModel
 from learner_client.published.served import served_model
 from learner_client.sync.observer import Observer, Published

@@ -2,6 +2,7 @@
 
 from collections import defaultdict
 from collections.abc import Sequence
+from dataclasses import InitVar, dataclass
 
 import torch
 
@@ -12,6 +13,7 @@ from learner_client.model.saved_forms import inherit_tokenizer
 from learner_client.model.vector_file import Vector, values_of
 
 
+@dataclass(kw_only=True, eq=False, repr=False)
 class PublishedModel:
     """A consistent cut of a run. Parameters are read one at a time, on demand.
 
@@ -19,41 +21,32 @@ class PublishedModel:
         run_uid: tells the run from others with its id.
         global_step: last committed global step of the cut.
         vectors: the published copy of each fragment.
-        buffers: the run's persistent buffers; None where it holds none.
+        buffer_set: the run's persistent buffers; None where it holds none.
         unshared: names of the frozen parameters whose values the run does not hold.
-        export_names: the first learner's `ExportNames` as JSON, if ``buffers`` has no newer.
+        export_names: the first learner's `ExportNames` as JSON, if ``buffer_set`` has no newer.
 
     Attributes:
+        buffers: the persistent buffers by name.
         merged_buffers: names of the buffers that the learners merge.
         omitted_buffers: names of the persistent buffers that the learners could not share.
     """
 
-    def __init__(
-        self,
-        *,
-        run_id: str,
-        run_uid: str,
-        global_step: int,
-        layout: Layout,
-        vectors: Sequence[Vector],
-        buffers: BufferSet | None,
-        unshared: tuple[str, ...],
-        export_names: str,
-    ) -> None:
-        self.run_id = run_id
-        self.run_uid = run_uid
-        self.global_step = global_step
-        self.layout = layout
-        self.unshared = unshared
-        newer = "" if buffers is None else buffers.export_names()
-        self.export_names = inherit_tokenizer(newer, export_names) if newer else export_names
-        self.buffers, self.omitted_buffers = (
-            ({}, ()) if buffers is None else decode_buffers(buffers)
-        )
-        self.merged_buffers = () if buffers is None else buffers.merged()
-        self._vectors = vectors
+    run_id: str
+    run_uid: str
+    global_step: int
+    layout: Layout
+    vectors: Sequence[Vector]
+    buffer_set: InitVar[BufferSet | None]
+    unshared: tuple[str, ...]
+    export_names: str
+
+    def __post_init__(self, buffer_set: BufferSet | None) -> None:
+        if buffer_set and (newer := buffer_set.export_names()):
+            self.export_names = inherit_tokenizer(newer, self.export_names)
+        self.buffers, self.omitted_buffers = decode_buffers(buffer_set) if buffer_set else ({}, ())
+        self.merged_buffers = buffer_set.merged() if buffer_set else ()
         self._pieces: defaultdict[str, list[tuple[int, int, Piece]]] = defaultdict(list)
-        for fragment in layout.fragments:
+        for fragment in self.layout.fragments:
             for piece, offset in zip(fragment.pieces, fragment.offsets, strict=True):
                 self._pieces[piece.tensor].append((fragment.index, offset, piece))
 
@@ -64,6 +57,6 @@ class PublishedModel:
             part = tensor
             if piece.shape:
                 part = tensor.narrow(piece.dim, piece.start, piece.stop - piece.start)
-            values = values_of(self._vectors[fragment], offset, piece.num_elements)
+            values = values_of(self.vectors[fragment], offset, piece.num_elements)
             part.copy_(values.view(piece.shape))
         return tensor

@@ -87,7 +87,7 @@ def served_model(
         global_step=cut.global_step,
         layout=layout,
         vectors=cut.vectors,
-        buffers=buffers,
+        buffer_set=buffers,
         unshared=tuple(run.unshared_parameters),
         export_names=run.export_names_json,
     )

@@ -11,7 +11,7 @@ from decoupled_diloco.errors import DilocoError
 from decoupled_diloco.files import storage_errors
 from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.storage import objects
-from decoupled_diloco.storage.snapshots import MANIFEST, download_cut, names_among
+from decoupled_diloco.storage.snapshots import MANIFEST, download_cut
 from decoupled_diloco.values.urls import Url, is_url
 from learner_client.config.environment import read_environment
 from learner_client.published.model import PublishedModel
@@ -52,7 +52,7 @@ def _open_remote(url: Url) -> Iterator[PublishedModel]:
         UsageError: SNAPSHOT_NOT_FOUND; RUN_MISMATCH for a folder that several runs have used.
         DilocoError: the errors of `objects` and `open_stored`.
     """
-    snapshot = url if objects.exists(url / MANIFEST) else _newest_in(url)
+    snapshot = url if objects.exists(url / MANIFEST) else newest_snapshot(url)
     with tempfile.TemporaryDirectory() as folder, ExitStack() as opened:
         with storage_errors(Path(folder), "writing"):
             download_cut(snapshot, Path(folder))
@@ -62,9 +62,3 @@ def _open_remote(url: Url) -> Iterator[PublishedModel]:
             message = error.message.replace(folder, str(snapshot))
             raise type(error)(error.reason, message, path=snapshot) from error
         yield model
-
-
-def _newest_in(folder: Url) -> Url:
-    found = (folder / str(name) for name in names_among(objects.folders(folder)))
-    complete = [snapshot for snapshot in found if objects.exists(snapshot / MANIFEST)]
-    return newest_snapshot(folder, complete)

@@ -5,7 +5,7 @@ files of a cut are opened before any is read: an open file outlives its name.
 """
 
 import logging
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
@@ -24,6 +24,7 @@ from decoupled_diloco.storage.run_identity import description_file, uid_at, uid_
 from decoupled_diloco.storage.snapshots import MANIFEST, names_among, pending_restore, read_marks
 from decoupled_diloco.values.urls import Url
 from decoupled_diloco.values.versions import Version
+from learner_client.checkpoint import locations
 from learner_client.model.vector_file import VectorFile
 from learner_client.published.model import PublishedModel
 
@@ -57,16 +58,16 @@ def open_stored(path: Path) -> Iterator[PublishedModel]:
 # -- finding the cut ------------------------------------------------------------------------------
 
 
-def newest_snapshot[Location: (Path, Url)](
-    folder: Location, complete: Sequence[Location]
-) -> Location:
-    """Returns the last of a folder's complete snapshots, which are given oldest first.
+def newest_snapshot[Place: (Path, Url)](folder: Place) -> Place:
+    """Returns the last of a folder's complete snapshots.
 
     It passes over those that a restore has discarded.
 
     Raises:
         UsageError: SNAPSHOT_NOT_FOUND; RUN_MISMATCH for a folder that several runs have used.
     """
+    found = (folder / str(name) for name in names_among(locations.folders_in(folder)))
+    complete = [snapshot for snapshot in found if locations.exists(snapshot / MANIFEST)]
     if not complete:
         raise UsageError(
             Reason.SNAPSHOT_NOT_FOUND,
@@ -110,10 +111,8 @@ def _open_run(path: Path, files: ExitStack) -> PublishedModel:
     candidates = (path, *(path / name for name in names.STORES_OF_A_RUN))
     stores = [store for store in candidates if presence.is_dir(store / names.group_name(0))]
     if not stores:
-        if found := names_among(x.name for x in path.glob("*")):
-            snapshots = (path / str(name) for name in found)
-            complete = [x for x in snapshots if presence.exists(x / MANIFEST)]
-            return _open_snapshot(newest_snapshot(path, complete), files)
+        if names_among(x.name for x in path.glob("*")):
+            return _open_snapshot(newest_snapshot(path), files)
         raise UsageError(
             Reason.RUN_NOT_FOUND,
             f"{path} {'is not' if presence.exists(path) else 'does not exist, so it is not'} a run "
@@ -252,16 +251,8 @@ def _open_cut(
         vectors = [
             copies.add(stored.read(fragment, handles.pop).published) for fragment in fragments
         ]
-    return PublishedModel(
-        run_id=run.run_id,
-        run_uid=run.run_uid,
-        global_step=cut.record.global_step,
-        layout=run.layout,
-        vectors=vectors,
-        buffers=buffers,
-        unshared=run.unshared,
-        export_names=run.export_names,
-    )
+    step = cut.record.global_step
+    return PublishedModel(**run._asdict(), global_step=step, vectors=vectors, buffer_set=buffers)
 
 
 def _restored_snapshot(store: Path, record: _Round) -> Path | None:

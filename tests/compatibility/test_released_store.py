@@ -85,7 +85,7 @@ def test_converted_store_continues_and_exports(tmp_path, num_rounds):
     assert (loaded, bits(states)) == (record, bits(expected))
     with open_stored(path) as model:
         for p, state in states.items():
-            values = values_of(model._vectors[p], 0, len(state.published))
+            values = values_of(model.vectors[p], 0, len(state.published))
             assert values.tolist() == state.published.tolist()
 
 

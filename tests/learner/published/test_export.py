@@ -116,11 +116,11 @@ def test_full_disk_keeps_the_earlier_export(run, tmp_path, monkeypatch):
     before = contents(out)
     run.advance(3)
 
-    def no_room(_shards):
+    def no_room(_index):
         yield b"{"
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    monkeypatch.setattr(export, "_index", no_room)
+    monkeypatch.setattr(export, "_json", no_room)
     with fails(Reason.DISK_FULL, "free some space"):
         run_export(tmp_path / "run", out, "--max-shard-size", "1KB")
     assert contents(out) == before
