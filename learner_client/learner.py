@@ -41,7 +41,7 @@ from learner_client.services.hooks import StepHooks
 from learner_client.services.schedule import GlobalSchedule
 from learner_client.services.script import ScriptWarning
 from learner_client.session import Session
-from learner_client.state.view import View
+from learner_client.state.grants import View
 
 
 class Learner(Participant):

@@ -55,7 +55,7 @@ from learner_client.services.trainer_record import TrainerRecord
 from learner_client.services.undone_updates import UndoneUpdates
 from learner_client.services.watchdog import Watchdog
 from learner_client.session import CLOSE_S, Session
-from learner_client.state.view import View
+from learner_client.state.grants import View
 from learner_client.step.readings import StepReadings
 from learner_client.step.rest import Outcome
 from learner_client.sync.carrier import DividedModel

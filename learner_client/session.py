@@ -40,8 +40,7 @@ from learner_client.monitoring.progress import ProgressLines
 from learner_client.monitoring.status import LearnerStatus, not_joined, status_of
 from learner_client.options import LearnerOptions
 from learner_client.state.exchange import Exchange
-from learner_client.state.grants import Grant
-from learner_client.state.view import View, count_not_final, is_finished, view_of
+from learner_client.state.grants import Grant, View
 from learner_client.step.boundary import Boundary, DivergenceGuard
 from learner_client.step.rest import Outcome, deliver, rest
 from learner_client.sync import join_wait
@@ -306,7 +305,7 @@ class Session:
         if has_diverged:
             self.states.repair()
             self._buffers.repair()
-        self._buffers.after_step(num_tokens, is_finished=is_finished(self.exchange))
+        self._buffers.after_step(num_tokens, is_finished=self.exchange.is_finished)
         self.states.after_step()
         interval = self.grant.settings.sync_interval
         self._tokens.on_step(self.exchange.run_progress, num_tokens, interval)
@@ -333,7 +332,7 @@ class Session:
             self.exchange.connection.raise_if_failed()
             if self.view.global_step < global_step:  # The remaining rounds may wait for this rest.
                 self.rest_at_budget(_PATIENCE_S if timeout_s is None else timeout_s)
-            is_current = not count_not_final(self.exchange) if self.view.finished else is_caught_up
+            is_current = not self.exchange.count_not_final() if self.view.finished else is_caught_up
             return is_current and self.view.global_step >= global_step
 
         return self._catch_up(is_synced, timeout_s)
@@ -364,11 +363,12 @@ class Session:
         """Writes the published copies and buffers into the model."""
         if isinstance(self._running(), LocalRun):
             return
-        if not self._catch_up(lambda _: not count_not_final(self.exchange), timeout_s):
+        count_not_final = self.exchange.count_not_final
+        if not self._catch_up(lambda _: not count_not_final(), timeout_s):
             self.warn(
                 Reason.NO_PROGRESS,
                 "adopt_published() returns without the final update of "
-                f"{count_not_final(self.exchange)} of {len(self.exchange.core.versions)} "
+                f"{count_not_final()} of {len(self.exchange.core.versions)} "
                 "fragments, so this model is not the run's; `diloco export` writes that one",
             )
         self._boundary.write_published()
@@ -410,7 +410,7 @@ class Session:
             num_chunks = worker.num_chunks
             if self._boundary.catch_up(until, _PATIENCE_S):
                 return True
-            is_behind = count_not_final(self.exchange) or not self.exchange.is_caught_up
+            is_behind = self.exchange.count_not_final() or not self.exchange.is_caught_up
             if worker.num_chunks == num_chunks or not is_behind:
                 return False
             if reminder.is_due():
@@ -485,7 +485,7 @@ class Session:
     @property
     def view(self) -> View:
         """The state that a script can ask for."""
-        return view_of(self.exchange)._replace(progress=self.progress)
+        return self.exchange.view._replace(progress=self.progress)
 
     @property
     def progress(self) -> RunProgress:

@@ -211,7 +211,7 @@ class FusedTrainee:
         return {
             "weights": self.weights,
             "inner": self.capture(),
-            "clock": self._clock.state(),
+            "clock": self._clock.state_dict(),
             "place": (self._shard, self._batches.position),
             "share": self._share,
             "owed": self._owed,
@@ -221,7 +221,7 @@ class FusedTrainee:
         """Continues from the result of `state_dict`."""
         self.weights.copy_(state["weights"])
         self.restore(state["inner"])
-        self._clock.restore(state["clock"])
+        self._clock.load_state_dict(state["clock"])
         self._seek(*state["place"])
         self._share = state["share"]
         self._owed = state["owed"]

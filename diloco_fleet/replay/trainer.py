@@ -58,7 +58,7 @@ class ShippedTrainee:
                 self._progress = entry.progress
             case "trainer":
                 self._adopt(settings_from_proto(entry.trainer.settings))
-                self._clock.restore(entry.trainer.clock)
+                self._clock.load_state_dict(entry.trainer.clock)
                 setup = self._setup
                 self._schedule = RunSchedule(setup.trainer, setup.run, entry.trainer.branch_step)
 

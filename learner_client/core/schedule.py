@@ -55,17 +55,14 @@ class ScheduleClock:
         self._last_seen = -1
         self._steps = 0
 
-    def state(self) -> dict[str, int]:
+    def state_dict(self) -> dict[str, int]:
         """Returns the clock's state as integers."""
         return {"clock_heard": self._last_seen + 1, "clock_steps": self._steps}
 
-    def restore(self, state: Mapping[str, int]) -> None:
-        """Restores the result of ``state``. Missing keys restart the clock."""
+    def load_state_dict(self, state: Mapping[str, int]) -> None:
+        """Restores the result of `state_dict`. Missing keys restart the clock."""
         self._last_seen = state.get("clock_heard", 0) - 1
         self._steps = max(state.get("clock_steps", 0), 0)
-
-    state_dict = state
-    load_state_dict = restore
 
     def is_at(self, global_step: int) -> bool:
         """Whether the last `read` had this global step."""

@@ -13,7 +13,7 @@ from learner_client.core.connection import Change
 from learner_client.core.leadership import Move
 from learner_client.core.reports import StepReport
 from learner_client.state.exchange import Exchange
-from learner_client.state.view import View
+from learner_client.state.grants import View
 
 
 class LearnerJournal(Journal):

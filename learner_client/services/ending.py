@@ -11,7 +11,6 @@ from decoupled_diloco.values.versions import Version
 from learner_client.options import LearnerOptions
 from learner_client.services.saved_model import RECORD_SUFFIX, Finality, MarkPlace, SavedModel
 from learner_client.session import Session
-from learner_client.state.view import count_not_final
 
 _LOG: Final = logging.getLogger("learner_client")
 
@@ -94,7 +93,7 @@ class Ending:
         held = [version.global_step for _, version in sorted(self._adopted.items())]
         if session.view.finished:
             is_current = self._adopted == session.exchange.core.versions
-            is_final = is_current and not count_not_final(session.exchange)
+            is_final = is_current and not session.exchange.count_not_final()
             return Finality.FINAL if is_final else Finality.BEHIND
         farewell = session.exchange.connection.farewell
         if farewell is None:

@@ -11,7 +11,7 @@ from learner_client.core.trainer_count import Count
 from learner_client.services.ending import Ending, finish_rounds
 from learner_client.services.script import Script
 from learner_client.session import Session
-from learner_client.state.view import View
+from learner_client.state.grants import View
 
 STAGE_ADVICE: Final = (
     "to say which of several trainers or jobs this is, give its callback stage=0, 1 and so on"

@@ -32,7 +32,7 @@ from decoupled_diloco.values.endings import RunProgress
 from decoupled_diloco.values.versions import Version
 from learner_client.checkpoint.tracing import Tracer
 from learner_client.compat.prefixes import NO_PREFIXES
-from learner_client.core.connection import Change
+from learner_client.core.connection import Change, State
 from learner_client.core.learner_core import (
     LearnerCore,
     PendingUpdates,
@@ -44,7 +44,7 @@ from learner_client.data.leases.values import LeaseProgress
 from learner_client.model.handles import Capture, Kept, Published, PushWork
 from learner_client.state.captures import CaptureStore
 from learner_client.state.connection import SharedConnection
-from learner_client.state.grants import Grant, Update
+from learner_client.state.grants import Grant, Update, View
 from learner_client.state.totals import Counts
 
 
@@ -115,6 +115,39 @@ class Exchange:
                 "the learner has not joined; enter it first, and call this inside 'with learner:'",
             )
         return self.last_grant
+
+    @property
+    def view(self) -> View:
+        """The present state. Raises ``CONFIG_CONFLICT`` before the join."""
+        grant = self.grant
+        progress = self.run_progress
+        return View(
+            finished=self.is_finished,
+            draining=self.connection.state is State.DRAINING,
+            global_step=progress.global_step,
+            progress=progress,
+            local_step=self.core.local_step,
+            shard=grant.shard,
+            incarnation=grant.incarnation,
+            settings=grant.settings,
+        )
+
+    @property
+    def is_finished(self) -> bool:
+        """Whether the run is complete."""
+        return self.connection.state is State.FINISHED or self.run_progress.is_complete
+
+    def count_not_final(self) -> int:
+        """Counts the fragments that lack their last update; 0 while the run goes on."""
+        if not self.is_finished:
+            return 0
+        # The n fragments are merged in turn, so a fragment is final if its version comes from the
+        # run's last n rounds. All are checked, because updates may arrive out of order.
+        versions = self.core.versions.values()
+        last_step = self.run_progress.last_step
+        num_last_rounds = min(last_step, len(versions))
+        num_final = sum(version.global_step > last_step - num_last_rounds for version in versions)
+        return max(num_last_rounds - num_final, 0)
 
     @property
     def bases(self) -> dict[int, Published]:

@@ -1,8 +1,10 @@
-"""Values received from a synchronizer: the grant of a join, and updates."""
+"""Values received from a synchronizer, and the view of them that a script gets."""
 
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from decoupled_diloco.settings import RunSettings
+from decoupled_diloco.values.endings import RunProgress
 from decoupled_diloco.values.versions import Incarnation, Version
 from learner_client.core.origin import Origin
 from learner_client.core.reports import LoaderNotes
@@ -64,3 +66,16 @@ class Grant:
     branch_point: tuple[int, int] = (0, 0)
     loaders: LoaderNotes | None = None
     is_branch: bool = False
+
+
+class View(NamedTuple):
+    """The state of a learner that has joined. ``Learner`` has a property for each field."""
+
+    finished: bool
+    draining: bool
+    global_step: int
+    progress: RunProgress
+    local_step: int
+    shard: int
+    incarnation: Incarnation
+    settings: RunSettings

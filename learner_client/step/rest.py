@@ -18,7 +18,6 @@ from learner_client.core.progress import Reminder
 from learner_client.data.leased_data import LeasedData
 from learner_client.data.leases.values import LAST_MEETING, Rest
 from learner_client.state.exchange import Exchange
-from learner_client.state.view import view_of
 
 _LOG: Final = logging.getLogger("learner_client")
 
@@ -65,7 +64,7 @@ def rest(
     try:
         while not has_met:
             exchange.connection.raise_if_failed()
-            view = view_of(exchange)
+            view = exchange.view
             online_at = time.monotonic() if exchange.connection.online else online_at
             if view.finished or view.draining or time.monotonic() > online_at + patience_s:
                 return Outcome.STOPPED
@@ -90,10 +89,10 @@ def deliver(exchange: Exchange, data: LeasedData, cross: Callable[[], None], mos
     """Holds the last sync of a learner that is drained, until it stalls or ``most_s`` are over."""
     began = moved_at = time.monotonic()
     connection = exchange.connection
-    global_step = view_of(exchange).global_step
+    global_step = exchange.view.global_step
     while connection.online and connection.failure is None:
         cross()
-        view = view_of(exchange)
+        view = exchange.view
         owed = exchange.list_owed()
         now = time.monotonic()
         if view.global_step != global_step:

@@ -62,8 +62,6 @@ Held = dict[int, tuple[Version, Published]]
 
 Responses = AsyncGenerator[pb.WatchResponse]
 
-_END: Final = object()
-
 
 def is_announcement(header: pb.UpdateHeader) -> bool:
     """Whether no chunks follow a header, because the watcher fetches the update."""
@@ -78,37 +76,27 @@ async def skip_outdated(responses: Responses) -> Responses:
     than the rounds would otherwise fall ever further behind, and ask for versions that are gone.
     The stream's error is raised after the last message.
     """
-    # Announcements are keyed by fragment, so a newer one replaces an older one in the queue. Any
-    # other message has the key None and waits for an empty queue, which keeps flow control working.
-    waiting: dict[object, pb.WatchResponse] = {}
-    changed = asyncio.Condition()
+    queue: asyncio.Queue[pb.WatchResponse | None] = asyncio.Queue()
+    newest: dict[int, pb.WatchResponse] = {}  # It takes the place of the queued announcement.
 
     async def read() -> None:
-        try:
-            async with aclosing(responses):
-                async for response in responses:
-                    async with changed:
-                        key = response.header.fragment if is_announcement(response.header) else None
-                        if key is None:
-                            await changed.wait_for(lambda: not waiting)
-                        waiting[key] = response
-                        changed.notify_all()
-        finally:
-            async with changed:
-                waiting[_END] = pb.WatchResponse()
-                changed.notify_all()
+        async with aclosing(responses):
+            async for response in responses:
+                if not is_announcement(header := response.header):
+                    await queue.join()  # This keeps flow control working.
+                    queue.put_nowait(response)
+                    continue
+                if header.fragment not in newest:
+                    queue.put_nowait(response)
+                newest[header.fragment] = response
 
     reading = asyncio.create_task(read())
+    reading.add_done_callback(lambda _: queue.put_nowait(None))  # None marks the end.
     try:
-        while True:
-            async with changed:
-                await changed.wait_for(lambda: waiting)
-                key = next(iter(waiting))
-                response = waiting.pop(key)
-                changed.notify_all()
-            if key is _END:
-                break
-            yield response
+        while (response := await queue.get()) is not None:
+            queue.task_done()
+            header = response.header
+            yield newest.pop(header.fragment) if is_announcement(header) else response
         await reading
     finally:
         await cancel(reading)

@@ -89,7 +89,7 @@ class Trainer:
 
     def _train(self, learner: Learner, trackers: Trackers) -> None:
         run = self._setup.run
-        learner.trace.trainer(self._device.type, self._clock.state(), run, learner.branch_step)
+        learner.trace.trainer(self._device.type, self._clock.state_dict(), run, learner.branch_step)
         self._schedule = RunSchedule(self._setup.trainer, run, learner.branch_step)
         next_batch = self._batches(learner)
         shard = learner.shard

@@ -265,9 +265,9 @@ def test_the_schedule_resumes_where_it_was_saved() -> None:
     clock, again = ScheduleClock(0.5, 8.0), ScheduleClock(0.5, 8.0)
     for global_step in (3, 3, 3, 4, 4):
         clock.read(global_step)
-    again.restore(clock.state())
+    again.load_state_dict(clock.state_dict())
     for global_step in (4, 4, 5):
         assert again.read(global_step) == clock.read(global_step)
     fresh = ScheduleClock(0.5, 8.0)
-    fresh.restore({})
+    fresh.load_state_dict({})
     assert [fresh.read(7), fresh.read(7)] == [7.0, 7.5]
