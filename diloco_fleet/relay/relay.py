@@ -4,6 +4,7 @@ import asyncio
 import logging
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import aclosing
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
 
@@ -28,9 +29,9 @@ from learner_client.config.addresses import MAX_ADDRESSES, usable_addresses
 from learner_client.sync.routes import PATIENCE_S, Routes
 from learner_client.transport.grpc import GrpcTransport
 from synchronizer_server.fragments import fetches
+from synchronizer_server.fragments.arrivals import Inbox
 from synchronizer_server.fragments.updates import Update, saves_bytes
 from synchronizer_server.runner import Runner
-from synchronizer_server.shards.inbox import Inbox
 from synchronizer_server.shards.session import not_connected
 from synchronizer_server.tasks import cancel
 
@@ -166,38 +167,29 @@ def _applied(whole: Update, delta: Update) -> Update | None:
     return Update.full(whole.fragment, delta.result, after)
 
 
+@dataclass(eq=False)
 class Relay:
     """The state of a relay's process, as a `RangeHolder`. Only its copies outlast a session.
 
-    Args:
+    Attributes:
         hello: introduces it.
         addresses: ``host:port`` of the run's synchronizers. It learns the others from a leader.
         runner: runs tensor work.
         measure: returns what it reports about its process.
         security: how its connections to the hub are protected.
         opener: opens the gRPC channels.
-
-    Attributes:
         session: its current attempt to work for a leader.
         totals: the bytes that it has exchanged with learners.
     """
 
-    def __init__(
-        self,
-        hello: pb.RelayHello,
-        addresses: Sequence[str],
-        runner: Runner,
-        *,
-        measure: Callable[[], shard_pb2.ShardInfo],
-        security: Security = PLAINTEXT,
-        opener: ChannelOpener = open_channel,
-    ) -> None:
-        self._hello = hello
-        self._addresses = list(addresses)
-        self._runner = runner
-        self._measure = measure
-        self._security = security
-        self._opener = opener
+    hello: pb.RelayHello
+    addresses: Sequence[str]
+    runner: Runner
+    measure: Callable[[], shard_pb2.ShardInfo]
+    security: Security = PLAINTEXT
+    opener: ChannelOpener = open_channel
+
+    def __post_init__(self) -> None:
         self.session: Session | None = None
         self.totals = shard_pb2.ShardInfo()
         self._copies: dict[tuple[int, int], RangeCopy] = {}  # by shard and fragment
@@ -210,7 +202,7 @@ class Relay:
     async def run(self) -> None:
         """Works for whichever synchronizer leads, until cancelled. No failure of theirs ends it."""
         while True:
-            for address in list(self._addresses):
+            for address in list(self.addresses):
                 try:
                     await self._attach(address)
                 except DilocoError as error:
@@ -218,32 +210,25 @@ class Relay:
             await asyncio.sleep(RETRY_S)
 
     def _report(self, address: str, error: DilocoError) -> None:
-        text = error.message
         is_ordinary = error.reason in _ORDINARY
-        text += (
-            "; retrying" if is_ordinary else "; retrying, but check --synchronizer if this lasts"
-        )
+        advice = "" if is_ordinary else ", but check --synchronizer if this lasts"
+        text = f"{error.message}; retrying{advice}"
         level = logging.INFO if is_ordinary else logging.WARNING
         self._changes.log(f"synchronizer {address}", error.reason, text, level=level)
         self._learn(error.details.get("addresses", "").split(","))
 
     def _learn(self, addresses: Sequence[str]) -> None:
-        known = dict.fromkeys([*self._addresses, *usable_addresses(addresses, self._security)])
-        self._addresses = list(known)[:MAX_ADDRESSES]
+        known = dict.fromkeys([*self.addresses, *usable_addresses(addresses, self.security)])
+        self.addresses = list(known)[:MAX_ADDRESSES]
 
     async def _attach(self, address: str) -> None:
         """Serves one control stream, and raises the DilocoError that ended it."""
-        dial = partial(GrpcTransport, security=self._security, opener=self._opener)
-        control = RotatingConnection(address, "control", self._security, self._opener)
+        dial = partial(GrpcTransport, security=self.security, opener=self.opener)
+        control = RotatingConnection(address, "control", self.security, self.opener)
         leader = dial(address)
-        routes = Routes(relay_id(self._hello.site), leader, dial)
-        session = self.session = Session(
-            self._hello,
-            routes,
-            self._runner,
-            measure=self._measure,
-            on_assignment=partial(self._on_assignment, address),
-        )
+        routes = Routes(relay_id(self.hello.site), leader, dial)
+        assigned = partial(self._on_assignment, address)
+        session = self.session = Session(self.hello, routes, self.runner, self.measure, assigned)
         try:
             stream = control.stream(lambda link: link.synchronizer.Relay(session.messages()))
             async with aclosing(stream) as responses:
@@ -311,8 +296,8 @@ class Relay:
         fetches.check_elements(wanted, own)
         if (key := (share.shard, fragment)) not in self._copies:
             retained = session.settings.retained_updates
-            self._copies[key] = RangeCopy(retained, layout.num_fragments, self._runner)
+            self._copies[key] = RangeCopy(retained, layout.num_fragments, self.runner)
         held = version_from(wanted.held) if wanted.HasField("held") else None
         fetch = partial(session.fetch, fragment, own)
         plan = await self._copies[key].updates(held, version_from(wanted.result), fetch)
-        return await fetches.cut_to(wanted, own, plan, self._runner)
+        return await fetches.cut_to(wanted, own, plan, self.runner)

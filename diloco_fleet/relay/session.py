@@ -3,6 +3,7 @@
 import asyncio
 from collections import defaultdict
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from dataclasses import dataclass
 from functools import partial
 
 from decoupled_diloco.codecs import Payload
@@ -18,48 +19,40 @@ from decoupled_diloco.values.versions import Version
 from learner_client.sync.push_messages import RangePayload, encode
 from learner_client.sync.routes import Routes
 from learner_client.sync.uplink import Uplink, Upload
+from synchronizer_server.fragments.arrivals import Inbox
 from synchronizer_server.fragments.merger import Merger
 from synchronizer_server.fragments.updates import Update
 from synchronizer_server.runner import Runner
 from synchronizer_server.shards.control_stream import Obeying
 from synchronizer_server.shards.description import read_run
-from synchronizer_server.shards.inbox import Inbox
 from synchronizer_server.shards.session import BEATS_PER_TIMEOUT, not_connected
 from synchronizer_server.tasks import shield
 
 
+@dataclass(eq=False)
 class Session(Obeying):
     """One control stream. The pushes and sums that the relay holds end with it.
 
-    Args:
+    Attributes:
         hello: introduces the relay.
         routes: reach the leader and its shards.
         runner: runs tensor work.
         measure: returns what the relay reports about its process.
         on_assignment: called when ``assignment`` has changed.
-
-    Attributes:
         settings: those of the run's settings that a relay needs; the defaults at first.
         layout: the run's layout, once it is described.
         assignment: the ranges that the leader has assigned; None before that.
         ended: completes with the error that ended the stream.
     """
 
-    def __init__(
-        self,
-        hello: pb.RelayHello,
-        routes: Routes,
-        runner: Runner,
-        *,
-        measure: Callable[[], shard_pb2.ShardInfo],
-        on_assignment: Callable[[Session], None],
-    ) -> None:
+    hello: pb.RelayHello
+    routes: Routes
+    runner: Runner
+    measure: Callable[[], shard_pb2.ShardInfo]
+    on_assignment: Callable[[Session], None]
+
+    def __post_init__(self) -> None:
         super().__init__()
-        self._hello = hello
-        self._routes = routes
-        self._runner = runner
-        self._measure = measure
-        self._on_assignment = on_assignment
         self.settings = RunSettings()
         self.layout: Layout | None = None
         self.assignment: shard_pb2.RelayPlace | None = None
@@ -73,7 +66,7 @@ class Session(Obeying):
 
     async def messages(self) -> AsyncGenerator[pb.RelayRequest]:
         """Yields the hello, then results and heartbeats until the session ends."""
-        yield pb.RelayRequest(hello=self._hello)
+        yield pb.RelayRequest(hello=self.hello)
         while not isinstance(response := await self._outbox.get(), Exception):
             yield pb.RelayRequest(result=response)
 
@@ -109,7 +102,7 @@ class Session(Obeying):
             self._outbox.put_nowait(beat)
 
     def _info(self) -> shard_pb2.ShardInfo:
-        info = self._measure()
+        info = self.measure()
         info.bytes_copied = self._num_fetched
         return info
 
@@ -117,7 +110,7 @@ class Session(Obeying):
 
     async def _describe(self, run: shard_pb2.ShardRun, description: str) -> None:
         read = partial(read_run, description, run.settings_json)
-        self.layout, self.settings = await self._runner.submit(read)
+        self.layout, self.settings = await self.runner.submit(read)
         self.assignment = None
         self._close_inboxes()
 
@@ -126,7 +119,7 @@ class Session(Obeying):
         match request.WhichOneof("kind"):
             case "place" if self.layout and len(request.place.shard_addresses) <= MAX_SHARDS:
                 self.assignment = request.place
-                self._on_assignment(self)
+                self.on_assignment(self)
                 self._outbox.put_nowait(shard_pb2.ControlResponse(number=number, info=self._info()))
             case "expect":
                 self._answer(
@@ -159,7 +152,7 @@ class Session(Obeying):
         layout, share = self.share(shard)
         if shard not in self._inboxes:
             merger = Merger(layout, self.settings, 0, share)
-            self._inboxes[shard] = Inbox(merger, self.settings, self._runner)
+            self._inboxes[shard] = Inbox(merger, self.settings, self.runner)
         return self._inboxes[shard]
 
     # -- sums -------------------------------------------------------------------------------------
@@ -188,7 +181,7 @@ class Session(Obeying):
         name: shard_pb2.ExpectRange,
         compute: Callable[[], tuple[types_pb2.Encoding, Payload]],
     ) -> None:
-        encoding, payload = await self._runner.submit(compute)
+        encoding, payload = await self.runner.submit(compute)
         self._outbox.put_nowait(shard_pb2.ControlResponse(number=number, encoding=encoding))
         header = pb.PushHeader(
             learner_id=name.learner_id,
@@ -197,13 +190,12 @@ class Session(Obeying):
             fragment=name.fragment,
         )
         assert self.assignment is not None, "the leader has sent pushes"
-        address = (
-            self.assignment.shard_addresses[name.shard] if self.assignment.shard_addresses else ""
-        )
-        num_shards = len(self.assignment.shard_addresses) or 1
+        shards = self.assignment.shard_addresses or [""]
         async with self._uplinks[name.shard].turn(upload := Upload()):
-            part = RangePayload(name.shard, address, encoding, payload, num_shards=num_shards)
-            await self._routes.upload(header, part, upload)
+            part = RangePayload(
+                name.shard, shards[name.shard], encoding, payload, num_shards=len(shards)
+            )
+            await self.routes.upload(header, part, upload)
 
     # -- updates ----------------------------------------------------------------------------------
 
@@ -216,10 +208,10 @@ class Session(Obeying):
             DilocoError: STALE_BASE if the hub has moved on; or the answer is invalid.
         """
         assert self.assignment is not None, "`share` has given the range"
-        request = range_request(relay_id(self._hello.site), fragment, part.shard, held, result)
+        request = range_request(relay_id(self.hello.site), fragment, part.shard, held, result)
         request.incarnation.number = request.incarnation.term = 1  # An observer would have none.
         header = pb.UpdateHeader(shard_addresses=self.assignment.shard_addresses)
-        if (fetched := await self._routes.fetch(header, request, [part])) is None:
+        if (fetched := await self.routes.fetch(header, request, [part])) is None:
             raise DilocoError(Reason.STALE_BASE, f"the leader has a later version than {result}")
         self._num_fetched += fetched[0].num_bytes
         return _updates_in(fetched[0], fragment)

@@ -50,7 +50,7 @@ from synchronizer_server.fragments.merger import (
     difference,
 )
 from synchronizer_server.fragments.updates import Update
-from synchronizer_server.merge.sums import Summands
+from synchronizer_server.merge.accumulate import Summands
 from synchronizer_server.tape.reader import Tape, settings_in
 
 _MOST_LOOKALIKES: Final = 64

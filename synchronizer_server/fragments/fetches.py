@@ -8,11 +8,10 @@ from decoupled_diloco.codecs import agreed_chunk_bytes, cut_payload, get_codec
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.kernels import Coded
 from decoupled_diloco.layout import Range
-from decoupled_diloco.rpc.wire import malformed, version_from, version_to
+from decoupled_diloco.rpc.wire import malformed, version_from
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.values.versions import SLAB
-from synchronizer_server.fragments.kept import KeptCopies
-from synchronizer_server.fragments.updates import Update, UpdateHistory
+from synchronizer_server.fragments.updates import KeptCopies, Update, UpdateHistory
 from synchronizer_server.rpc.stripes import WatchStripes
 from synchronizer_server.runner import Runner
 
@@ -76,20 +75,13 @@ async def cut_to(
     return plan
 
 
-async def messages_of(
+def messages_of(
     update: Update, max_chunk_bytes: int, stripes: WatchStripes
 ) -> AsyncGenerator[pb.WatchResponse]:
     """Yields the header and the chunks of one result of `updates_for`."""
-    chunk_bytes = agreed_chunk_bytes(max_chunk_bytes)
-    header = pb.UpdateHeader(
-        kind=pb.UPDATE_KIND_FULL if update.base is None else pb.UPDATE_KIND_DELTA,
-        base=None if update.base is None else version_to(update.base),
-        result=version_to(update.result),
-        encoding=update.encoding(),
-        range_digest=update.range_digest or update.result.digest,
-    )
-    async for message in stripes.send(header, update.payload, chunk_bytes):
-        yield message
+    header = update.header()
+    header.range_digest = update.range_digest or update.result.digest
+    return stripes.send(header, update.payload, agreed_chunk_bytes(max_chunk_bytes))
 
 
 def _parts_of(plan: Sequence[Update], start: int, stop: int) -> list[Update]:

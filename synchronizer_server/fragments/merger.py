@@ -25,9 +25,15 @@ from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage.fragment_files import LogEntry, checksum_of
 from decoupled_diloco.values.versions import DIGEST_BYTES, Version
 from synchronizer_server.fragments.updates import FULL_CODEC, Update
-from synchronizer_server.merge.accumulate import Accumulator, Granularity, MergeMethod, units_of
+from synchronizer_server.merge.accumulate import (
+    Accumulator,
+    Granularity,
+    MergeMethod,
+    Summands,
+    sum_of,
+    units_of,
+)
 from synchronizer_server.merge.samples import coded_sample_of, sample_of
-from synchronizer_server.merge.sums import Summands, sum_of
 
 logger = logging.getLogger(__name__)
 
@@ -129,10 +135,11 @@ def _cleared(gradient: Floats | Sum, regions: list[slice]) -> Floats:
     return cleared
 
 
+@dataclass(eq=False)
 class Merger:
     """Sums and merges the rounds of one layout. It holds no fragment states.
 
-    Args:
+    Attributes:
         layout: the run's layout.
         settings: settings of the run.
         term: term of leadership, part of every new version.
@@ -142,24 +149,16 @@ class Merger:
         optimizer: stands in for the class that the settings name.
     """
 
-    def __init__(
-        self,
-        layout: Layout,
-        settings: RunSettings,
-        term: int,
-        share: Share | None = None,
-        *,
-        warms_up: bool = True,
-        optimizer: type[OuterOptimizer] | None = None,
-    ) -> None:
-        self.layout = layout
-        self._share = share
-        self._settings = settings
-        self._term = term
-        self._warms_up = warms_up
-        self._stand_in = optimizer
-        self._lookup_tables = lookup_tables(layout)
-        self._outer = OuterSettings.of(settings)
+    layout: Layout
+    settings: RunSettings
+    term: int
+    share: Share | None = None
+    warms_up: bool = True
+    optimizer: type[OuterOptimizer] | None = None
+
+    def __post_init__(self) -> None:
+        self._lookup_tables = lookup_tables(self.layout)
+        self._outer = OuterSettings.of(self.settings)
         self._units: dict[int, tuple[Units, MergeMethod]] = {}
         self._optimizers: dict[int, OuterOptimizer] = {}
         self._sums: dict[int, tuple[OuterOptimizer, Accumulator]] = {}
@@ -206,7 +205,7 @@ class Merger:
 
     def check(self, norms: Doubles) -> float:
         """Returns the L2 norm of a push from its units' norms. Raises as `check_norm`."""
-        return check_norm(math.hypot(*norms.tolist()), self._settings.max_outer_gradient_norm)
+        return check_norm(math.hypot(*norms.tolist()), self.settings.max_outer_gradient_norm)
 
     def num_elements(self, fragment: int) -> int:
         """Returns the length of the vectors of a fragment."""
@@ -379,8 +378,8 @@ class Merger:
             frozen: indices of the pieces that keep their values, and lose momentum and residual.
             on_gradient: receives the log entry before the step, without the digest of its result.
         """
-        logged = log_codec(self._settings.codec_up)
-        down = get_codec(codec_in_force(self._settings.codec_down, chosen))
+        logged = log_codec(self.settings.codec_up)
+        down = get_codec(codec_in_force(self.settings.codec_down, chosen))
         gradient = self.take_sum(global_step) if gradient is None else gradient
         if regions := self._regions(fragment, frozen):
             gradient = _cleared(gradient, regions)
@@ -391,7 +390,7 @@ class Merger:
             update_codec=down,
             rule=self._take_rule(global_step, fragment),
         )
-        unknown = Version(self._term, global_step, bytes(DIGEST_BYTES))
+        unknown = Version(self.term, global_step, bytes(DIGEST_BYTES))
         checksum = checksum_of([step.gradient])
         on_gradient(entry := LogEntry(base=base, result=unknown, step=step, checksum=checksum))
         after, change, is_taken = step.apply(state)
@@ -399,7 +398,7 @@ class Merger:
             logger.error(_DIVERGED, global_step)
         elif (stopped := after.stopped(state, regions)) is not after:
             return self._whole(global_step, fragment, stopped)
-        result = Version(self._term, global_step, after.digest())
+        result = Version(self.term, global_step, after.digest())
         size = len(after.published)
         update = Update(
             fragment=fragment,
@@ -418,7 +417,7 @@ class Merger:
         return self._whole(global_step, fragment, FragmentState.seeded(copy))
 
     def _whole(self, global_step: int, fragment: int, state: FragmentState) -> Merged:
-        version = Version(self._term, global_step, state.digest())
+        version = Version(self.term, global_step, state.digest())
         return Merged(state=state, update=Update.full(fragment, version, state.published))
 
     def _regions(self, fragment: int, indices: Collection[int]) -> list[slice]:
@@ -434,18 +433,18 @@ class Merger:
         if fragment not in self._units:
             whole = self.layout.fragments[fragment]
             is_embedding = whole.role is Role.EMBEDDING
-            method = MergeMethod.AVERAGE if is_embedding else MergeMethod(self._settings.merge)
+            method = MergeMethod.AVERAGE if is_embedding else MergeMethod(self.settings.merge)
             is_plain = method is MergeMethod.AVERAGE
-            granularity = Granularity.FRAGMENT if is_plain else self._settings.granularity
+            granularity = Granularity.FRAGMENT if is_plain else self.settings.granularity
             units = units_of(whole.pieces, Granularity(granularity))
             self._units[fragment] = units.within(*self._bounds(fragment)), method
         return self._units[fragment]
 
     def _optimizer(self, fragment: int) -> OuterOptimizer:
         if fragment not in self._optimizers:
-            run = self._settings
+            run = self.settings
             pieces = self.layout.fragments[fragment].pieces
-            make = self._stand_in or OuterOptimizer.named(run.outer_optimizer)
+            make = self.optimizer or OuterOptimizer.named(run.outer_optimizer)
             self._optimizers[fragment] = make(run, pieces, *self._bounds(fragment))
         return self._optimizers[fragment]
 
@@ -456,11 +455,11 @@ class Merger:
         if not is_early or self.layout.fragments[fragment].role is not Role.EMBEDDING:
             return usual
         pieces = [replace(x, shape=(x.num_elements,)) for x in usual.pieces]
-        return type(usual)(self._settings, pieces, usual.start, usual.stop)
+        return type(usual)(self.settings, pieces, usual.start, usual.stop)
 
     def _is_early(self, global_step: int, optimizer: OuterOptimizer) -> bool:
         num_merges = merges_between(0, global_step, self.layout.num_fragments)
-        return self._warms_up and num_merges < optimizer.vocabulary_warm_up
+        return self.warms_up and num_merges < optimizer.vocabulary_warm_up
 
     def _take_rule(self, global_step: int, fragment: int) -> Rule | None:
         optimizer = self._optimizer(fragment)
@@ -470,12 +469,12 @@ class Merger:
         count = 1 + merges_between(0, global_step, self.layout.num_fragments)
         # A standby reads them as Python's floats, and NumPy's own would round differently.
         numbers = {name: float(x) for name, x in optimizer.numbers(count, pushes).items()}
-        return Rule(optimizer=self._settings.outer_optimizer, numbers=numbers)
+        return Rule(optimizer=self.settings.outer_optimizer, numbers=numbers)
 
     def _bounds(self, fragment: int) -> tuple[int, int]:
-        if self._share is None:
+        if self.share is None:
             return 0, self.layout.fragments[fragment].num_elements
-        part = self._share.require_range(self.layout, fragment)
+        part = self.share.require_range(self.layout, fragment)
         return part.start, part.stop
 
 

@@ -12,7 +12,7 @@ from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
 from synchronizer_server.core.events import Event, PushKey
 from synchronizer_server.fragments.merger import ValidatedGradient
-from synchronizer_server.merge.sums import Summands
+from synchronizer_server.merge.accumulate import Summands
 
 
 @dataclass(slots=True, eq=False)

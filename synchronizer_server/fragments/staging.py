@@ -20,26 +20,26 @@ from decoupled_diloco.values.versions import SLAB
 from synchronizer_server.core.events import PushKey
 from synchronizer_server.fragments.pending_pushes import PendingPush
 from synchronizer_server.rpc.convert import check_id
-from synchronizer_server.rpc.limits import MAX_PER_PEER, StreamLimits
+from synchronizer_server.rpc.limits import MAX_PER_PEER, MAX_STRIPES, StreamLimits
 from synchronizer_server.rpc.stripes import StripedPushes
 from synchronizer_server.tasks import interrupted_by
 
-_KINDS: Final = (
-    pb.PUSH_KIND_SEED,
-    pb.PUSH_KIND_OUTER_GRADIENT,
-    pb.PUSH_KIND_RANGE,
-    pb.PUSH_KIND_PART,
-)
+PAYLOAD_KINDS: Final = (pb.PUSH_KIND_RANGE, pb.PUSH_KIND_PART, pb.PUSH_KIND_STRIPE)
+"""The kinds of stream that only carry a payload, whose push has its header on another one."""
+
+_KINDS: Final = (pb.PUSH_KIND_SEED, pb.PUSH_KIND_OUTER_GRADIENT, *PAYLOAD_KINDS)
 
 
-def most_pushes(overlap: int) -> int:
-    """Returns the number of push streams that one learner may have open."""
-    return max(MAX_PER_PEER, 4 * overlap + 8)
-
-
-def stream_kind(header: pb.PushHeader) -> str:
-    """Returns the kind under which a range or a part counts towards `most_pushes`."""
-    return f"shard {header.shard} part {header.part} push"
+def hold_stream(
+    limits: StreamLimits, header: pb.PushHeader, overlap: int
+) -> AbstractContextManager[None]:
+    """Counts a push's stream while it is open. Raises as `StreamLimits.hold`."""
+    if header.kind == pb.PUSH_KIND_STRIPE:
+        return limits.hold("stripe", header.learner_id, MAX_STRIPES)
+    kind = (
+        f"shard {header.shard} part {header.part} push" if header.kind in PAYLOAD_KINDS else "push"
+    )
+    return limits.hold(kind, header.learner_id, max(MAX_PER_PEER, 4 * overlap + 8))
 
 
 async def read_header(
@@ -50,18 +50,14 @@ async def read_header(
     Raises:
         DilocoError: MALFORMED; as `StreamLimits.first`.
     """
-    first = await limits.first("push", requests)
-    if first is None or first.WhichOneof("kind") != "header":
-        raise malformed("a push does not begin with a header")
-    header = first.header
+    header = (await limits.opening("push", requests, "a push", "header")).header
     check_id(header.learner_id, "learner_id")
     key = PushKey(
         header.learner_id, incarnation_from(header.incarnation), header.global_step, header.fragment
     )
     if header.group != 0:
         raise malformed(f"a push to unknown group {header.group}")
-    is_stripe = header.kind == pb.PUSH_KIND_STRIPE and header.transfer_id
-    if not is_stripe and header.kind not in _KINDS:
+    if header.kind not in _KINDS or (header.kind == pb.PUSH_KIND_STRIPE and not header.transfer_id):
         raise malformed(f"a push of unknown kind {header.kind}")
     if header.part >= MAX_PARTS:
         raise malformed(f"part {header.part} of a push; there are at most {MAX_PARTS}")

@@ -1,19 +1,43 @@
-"""The published versions, and the updates that are retained for watchers that lag behind."""
+"""The published versions, and what is kept of earlier ones for watchers and readers."""
 
+import asyncio
+import logging
+import shutil
+import tempfile
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Final, NamedTuple
 
 import numpy as np
 
 from decoupled_diloco.codecs import Payload, get_codec, payload_digest
 from decoupled_diloco.kernels import Coded, Floats, bytes_of
 from decoupled_diloco.outer import FragmentState
+from decoupled_diloco.rpc.wire import version_from, version_to
+from decoupled_diloco.v1.synchronizer_pb2 import (
+    UPDATE_KIND_DELTA,
+    UPDATE_KIND_FULL,
+    RangeRequest,
+    UpdateHeader,
+)
 from decoupled_diloco.v1.types_pb2 import Encoding
 from decoupled_diloco.values.versions import DigestKind, Version
+from synchronizer_server.runner import Runner
+
+logger = logging.getLogger(__name__)
 
 FULL_CODEC = "fp32"
 """Full fragments are lossless."""
+
+
+FragmentVersion = tuple[int, Version]
+
+_MIN_FILED_BYTES: Final = 1 << 22
+_ROOM_FACTOR: Final = 16
+"""A copy moves to disk only if this many would fit, which leaves room for the next checkpoints."""
 
 
 @dataclass(slots=True, kw_only=True, eq=False)
@@ -29,6 +53,7 @@ class Update:
         payload: the encoded change, or the published copy itself.
         known_digest: the digest of the payload; empty until `digest` has computed it.
         range_digest: the digest of the resulting values, if they are only a range of the fragment.
+        sharded_bytes: the size of the payload, if the shards hold it and this has none.
     """
 
     fragment: int
@@ -39,6 +64,7 @@ class Update:
     payload: Payload
     known_digest: bytes = b""
     range_digest: bytes = b""
+    sharded_bytes: int = 0
 
     @classmethod
     def full(cls, fragment: int, version: Version, published: Floats) -> Update:
@@ -52,19 +78,29 @@ class Update:
             payload=bytes_of(published),
         )
 
+    @property
+    def num_bytes(self) -> int:
+        """The size of the payload, wherever it is."""
+        return len(self.payload) or self.sharded_bytes
+
     def digest(self) -> bytes:
         """Returns the `payload_digest`. The first call reads the whole payload."""
         if not self.known_digest:
             self.known_digest = payload_digest(self.payload)
         return self.known_digest
 
-    def encoding(self) -> Encoding:
-        """Returns what a header says about the payload, including its `digest`."""
-        return Encoding(
-            codec=self.codec,
-            num_elements=self.num_elements,
-            payload_bytes=len(self.payload),
-            digest=self.digest(),
+    def header(self) -> UpdateHeader:
+        """Returns the header that precedes the payload, including its `digest`."""
+        return UpdateHeader(
+            kind=UPDATE_KIND_FULL if self.base is None else UPDATE_KIND_DELTA,
+            base=None if self.base is None else version_to(self.base),
+            result=version_to(self.result),
+            encoding=Encoding(
+                codec=self.codec,
+                num_elements=self.num_elements,
+                payload_bytes=len(self.payload),
+                digest=self.digest(),
+            ),
         )
 
     def vector(self) -> Coded:
@@ -79,8 +115,7 @@ def without_values(version: Version) -> FragmentState:
     return state
 
 
-@dataclass(slots=True)
-class _FragmentHistory:
+class _FragmentHistory(NamedTuple):
     version: Version
     state: FragmentState
     full: Update
@@ -112,12 +147,8 @@ class UpdateHistory:
         ]
 
     def _history(self, fragment: int, version: Version, state: FragmentState) -> _FragmentHistory:
-        return _FragmentHistory(
-            version,
-            state,
-            Update.full(fragment, version, state.published),
-            chain=deque(maxlen=self._num_retained),
-        )
+        full = Update.full(fragment, version, state.published)
+        return _FragmentHistory(version, state, full, deque(maxlen=self._num_retained))
 
     @property
     def num_fragments(self) -> int:
@@ -159,8 +190,7 @@ class UpdateHistory:
         if update.base is None:
             return
         assert update.base == before.version, "updates follow one another"
-        history.chain = before.chain
-        history.chain.append(update)
+        history.chain.extend([*before.chain, update])
         while len(history.chain) > 1 and not saves_bytes(history.chain):
             history.chain.popleft()
 
@@ -196,9 +226,77 @@ def saves_bytes(chain: Sequence[Update]) -> bool:
 def _chain_from(history: _FragmentHistory, held: Version) -> list[Update]:
     """Returns the retained updates that build on ``held``; empty if there are none."""
     chain = list(history.chain)
-    starts = [i for i, update in enumerate(chain) if update.base == held]
-    if not starts:
-        starts = [
-            i for i, u in enumerate(chain) if u.base is not None and u.base.digest == held.digest
-        ]
+    exact = [i for i, update in enumerate(chain) if update.base == held]
+    starts = exact or [i for i, x in enumerate(chain) if x.base and x.base.digest == held.digest]
     return chain[starts[-1] :] if starts else []
+
+
+class KeptCopies:
+    """The copies that one process keeps for the leader's `Cuts`.
+
+    A copy costs nothing while it is current. Once it is replaced, it moves into a nameless file,
+    which disappears with its last reference or with the process.
+
+    Args:
+        history: the current versions.
+        folder: the location of the files; None keeps all copies in memory.
+        runner: writes the files, and runs nothing that a round waits for.
+    """
+
+    def __init__(self, history: UpdateHistory, folder: Path | None, runner: Runner) -> None:
+        self._history = history
+        self._folder = folder
+        self._runner = runner
+        self._copies: dict[FragmentVersion, Floats] = {}
+        self._filed: set[FragmentVersion] = set()
+
+    def keep_only(self, versions: Iterable[FragmentVersion]) -> None:
+        """Keeps these versions and frees all others.
+
+        Call it regularly, so that replaced versions move to disk. A version can only be kept if it
+        is still current the first time that it is listed.
+        """
+        wanted = set(versions)
+        current = wanted & set(enumerate(self._history.versions()))
+        self._copies = {key: copy for key, copy in self._copies.items() if key in wanted}
+        self._copies |= {key: self._history.published(key[0]) for key in current}
+        self._filed &= wanted
+        for key in self._copies.keys() - current - self._filed:
+            self._file(key)
+
+    def update_for(self, wanted: RangeRequest) -> Update | None:
+        """Returns the whole copy for a reader of a cut, unless the history can serve it."""
+        if not wanted.is_of_cut:
+            return None
+        fragment = wanted.fragment
+        result = version_from(wanted.result)
+        if (copy := self._copies.get((fragment, result))) is None:
+            return None
+        held = version_from(wanted.held) if wanted.HasField("held") else None
+        if any(update.result == result for update in self._history.plan(fragment, held)):
+            return None
+        return Update.full(fragment, result, copy)
+
+    def _file(self, key: FragmentVersion) -> None:
+        def replace(writing: asyncio.Future[Floats]) -> None:
+            if key in self._copies and not writing.cancelled():
+                self._copies[key] = writing.result()
+
+        self._filed.add(key)
+        copy = self._copies[key]
+        if self._folder is not None and copy.nbytes >= _MIN_FILED_BYTES:
+            self._runner.submit(partial(_in_file, copy, self._folder)).add_done_callback(replace)
+
+
+def _in_file(copy: Floats, folder: Path) -> Floats:
+    """Returns the same values mapped from a file, or the copy itself if none can be written."""
+    try:
+        if shutil.disk_usage(folder).free < _ROOM_FACTOR * copy.nbytes:
+            return copy
+        with tempfile.TemporaryFile(dir=folder) as file:
+            file.write(bytes_of(copy))
+            file.flush()
+            return np.memmap(file, np.float32, "r")
+    except OSError as error:
+        logger.warning("keeping a fragment for a reader in memory, not in %s: %s", folder, error)
+        return copy

@@ -47,7 +47,6 @@ from synchronizer_server.leader.sites.routing import Sites
 from synchronizer_server.leader.snapshotting import SnapshotCoordinator
 from synchronizer_server.leader.streams import ReportStream
 from synchronizer_server.leader.term import LeaderTerm
-from synchronizer_server.rpc.convert import OUTCOMES
 from synchronizer_server.rpc.lanes import Lanes
 from synchronizer_server.rpc.limits import Outflow
 from synchronizer_server.rpc.stripes import StripedDonations, StripedWatches
@@ -90,7 +89,7 @@ class Engine(LeaderTerm):
         self.fine_tuning = FineTuning(self.state)
         self.meetings = Meetings(self)
         self.rounds = RoundWork(self, self.sites, self.positions, self.meetings)
-        self.recoveries = Recoveries(self.send_to, self.journal)
+        self.recoveries = Recoveries(self, self.sites)
         self.curves = RunCurves(self)
         self.snapshots = SnapshotCoordinator(self, self.positions, self.curves)
         self.buffers = PublishedBuffers(self)
@@ -147,7 +146,7 @@ class Engine(LeaderTerm):
         for task in left:
             logger.error("abandoning a task that ignores cancellation: %r", task)
 
-    def _carry_out(self, effect: fx.Effect) -> None:
+    def _carry_out(self, effect: fx.Effect) -> None:  # noqa: PLR0915 - one case per effect
         match effect:
             case fx.SendPull():
                 self._send_pull(effect)
@@ -178,8 +177,12 @@ class Engine(LeaderTerm):
                 self.rounds.publish_seed()
             case fx.Fence() | fx.CloseStream():
                 self._end_stream(effect)
-            case fx.BeginSnapshot() | fx.KeepSnapshot() | fx.EndSnapshot():
-                self.snapshots.carry_out(effect)
+            case fx.BeginSnapshot():
+                self.snapshots.begin(effect)
+            case fx.KeepSnapshot():
+                self.spawn(self.snapshots.keep(effect))
+            case fx.EndSnapshot():
+                self.snapshots.end(effect)
             case fx.Completed():
                 self._completed(effect)
             case fx.QuarantineChanged():
@@ -330,7 +333,7 @@ class Engine(LeaderTerm):
             self.fragments.forget(transfer)
             transfer.settle(
                 pb.PushResponse(
-                    outcome=OUTCOMES[effect.outcome],
+                    outcome=pb.PushOutcome.Value(f"PUSH_OUTCOME_{effect.outcome.name}"),
                     reason=str(effect.reason),
                     message=effect.message,
                     clock=self.clock_message(),

@@ -15,10 +15,9 @@ from decoupled_diloco.values.versions import Version
 from synchronizer_server.capacity.flattening import Hub
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.records import RoundRecord
-from synchronizer_server.fragments.kept import FragmentVersion
 from synchronizer_server.fragments.merger import Merged
 from synchronizer_server.fragments.pending_pushes import PendingPush
-from synchronizer_server.fragments.updates import Update
+from synchronizer_server.fragments.updates import FragmentVersion, Update
 from synchronizer_server.rpc.stripes import WatchStripes
 from synchronizer_server.runner import completed
 from synchronizer_server.store.base import RunDescription
@@ -173,15 +172,9 @@ class Fragments(ABC):
         """Keeps versions for the readers of cuts; see `KeptCopies`. Raises DilocoError."""
 
     @abstractmethod
-    def update_bytes(self, newest: Update) -> int:
-        """Returns the size of a fragment's newest update."""
-
-    @abstractmethod
     def pin(self, cut: Cut, on_copied: Callable[[], None]) -> asyncio.Future[None]:
         """Starts to put a cut into its snapshot. The future may fail with a DilocoError.
 
-        ``on_copied`` is called after each file that a shard has written.
+        ``on_copied`` is called after each file that a shard has written. Cancelling the future
+        stops the work.
         """
-
-    def unpin(self) -> None:
-        """Stops the work on a snapshot that has failed."""

@@ -5,6 +5,7 @@ import logging
 
 from decoupled_diloco.errors import DilocoError
 from decoupled_diloco.telemetry.logs import ChangeLogger
+from synchronizer_server.core import events as ev
 from synchronizer_server.core.roster import Learner, LearnerState
 from synchronizer_server.leader.engine import Engine
 from synchronizer_server.leader.laggards import warn_of_standbys
@@ -61,13 +62,14 @@ async def beat(engine: Engine, membership: Membership) -> None:
         )
 
 
-async def record_departure(engine: Engine, learner: Learner) -> None:
-    """Tells the membership that a learner has left. A failure is only logged.
+async def remove_learner(engine: Engine, learner: Learner, reason: str) -> None:
+    """Tells the core, and then the membership, that a learner has left. A failure is only logged.
 
     The next round records a drain too, but a fleet that lacks learners may commit none.
     """
     membership = engine.membership
     name, incarnation, term = learner.learner_id, learner.incarnation, engine.state.term
+    engine.handle(ev.LearnerLeft(learner_id=name, incarnation=incarnation, reason=reason))
     try:
         await membership.remove(name, incarnation, term)
         if learner.state is LearnerState.DRAINED:

@@ -11,11 +11,10 @@
 
 import asyncio
 import logging
-from collections import OrderedDict
 from typing import Final
 
 from decoupled_diloco.compat.wire import negotiate, with_flags
-from decoupled_diloco.errors import DilocoError, Reason, reason_of
+from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Layout, TensorSpec, first_difference
 from decoupled_diloco.protocol import PROTOCOL_VERSION
 from decoupled_diloco.rpc.claims import Claim, claim_from
@@ -38,7 +37,6 @@ from decoupled_diloco.values.fingerprints import check_fingerprints
 from decoupled_diloco.values.nodes import describe_shrinkage
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core import events as ev
-from synchronizer_server.core.data.records import SourceClaims
 from synchronizer_server.core.length import RunLength
 from synchronizer_server.core.roster import LearnerState
 from synchronizer_server.leader.data_leases import (
@@ -48,7 +46,7 @@ from synchronizer_server.leader.data_leases import (
 )
 from synchronizer_server.leader.data_shards import assign_shard, steps_on
 from synchronizer_server.leader.engine import Engine
-from synchronizer_server.leader.first_layout import first_layout
+from synchronizer_server.leader.first_layout import FirstLayout, first_layout
 from synchronizer_server.leader.frozen import (
     Fingerprints,
     FrozenWeights,
@@ -59,12 +57,11 @@ from synchronizer_server.leader.frozen import (
     stated_by,
 )
 from synchronizer_server.leader.health.monitor import HealthMonitor
-from synchronizer_server.leader.heartbeats import record_departure
+from synchronizer_server.leader.heartbeats import remove_learner
 from synchronizer_server.rpc.convert import (
     check_id,
     check_tensors,
     one_line,
-    previous_from,
     snapshot_from,
     source_claims_from,
 )
@@ -97,10 +94,11 @@ class JoinHandler:
         self._inherited_shards = parent.shards if parent else {}
         self._inherited_steps = parent.local_steps if parent else {}
         self._engine = engine
+        self._state = engine.state
         self._lock = asyncio.Lock()
         self._frozen: FrozenWeights | None = None
         self._fingerprints = Fingerprints(None)
-        self._granted: OrderedDict[tuple[str, str], Incarnation] = OrderedDict()
+        self._granted: dict[tuple[str, str], Incarnation] = {}
         self._ended: dict[str, Incarnation] = {}
 
     async def join(self, request: pb.JoinRequest) -> pb.JoinResponse:
@@ -124,7 +122,7 @@ class JoinHandler:
             check_site(request.site)
         protocol = negotiate(request, us="the synchronizer", them="the learner")
         self._engine.require_run(request.run_id)
-        if self._engine.state.draining:
+        if self._state.draining:
             raise DilocoError(Reason.DRAINING, "the synchronizer is stopping; try again later")
         if request.relays_claim:
             # The learner only relays a claim. A new incarnation would fence the one it uses.
@@ -137,7 +135,9 @@ class JoinHandler:
             known = self._granted.get((learner_id, request.request_id))
             if known is None or self._needs_new_incarnation(learner_id, known):
                 known = await self._grant(learner_id, request, protocol)
-                self._remember((learner_id, request.request_id), known)
+                self._granted[learner_id, request.request_id] = known
+                if len(self._granted) > _MAX_REMEMBERED:
+                    del self._granted[next(iter(self._granted))]
                 self._engine.curves.chronicler.on_join(request.held)
                 self._engine.labels[learner_id] = {
                     k[:64]: v[:256] for k, v in request.labels.items()
@@ -152,7 +152,7 @@ class JoinHandler:
                 self._engine.warnings.set(Reason.ISLAND_SHRUNK, learner_id, shrinkage)
                 self._check_division()
             response = self._response(learner_id, known, protocol)
-            response.is_new_script = record_script(self._engine.state, request.script)
+            response.is_new_script = record_script(self._state, request.script)
             response.shared_frozen.extend(spec.name for spec in shared)
             return packed(response) if is_packed else response
 
@@ -165,8 +165,7 @@ class JoinHandler:
         incarnation = incarnation_from(request.incarnation)
         learner = self._engine.require_current(request.learner_id, incarnation)
         for warning in request.warnings:
-            reason = reason_of(warning.reason)
-            self._engine.health.on_warning(request.learner_id, reason, warning.message)
+            self._engine.health.on_warning(request.learner_id, warning)
         if request.reason == SCRIPT_ENDED:
             self._ended[request.learner_id] = incarnation
             self._engine.meetings.on_ended(request.learner_id, incarnation)
@@ -180,21 +179,14 @@ class JoinHandler:
                     source=failed.source.name,
                 )
             )
-        self._engine.handle(
-            ev.LearnerLeft(
-                learner_id=request.learner_id,
-                incarnation=incarnation,
-                reason=one_line(request.reason) or "goodbye",
-            )
-        )
-        await record_departure(self._engine, learner)
+        await remove_learner(self._engine, learner, one_line(request.reason) or "goodbye")
         return pb.LeaveResponse(
             clock=self._engine.clock_message(), num_unfinished=self._count_unfinished()
         )
 
     def _count_unfinished(self) -> int:
         """Counts the learners that may still train, including killed ones that may restart."""
-        state = self._engine.state
+        state = self._state
         num_finished = sum(
             x.state is LearnerState.DRAINED or self._ended.get(x.learner_id) == x.incarnation
             for x in state.roster
@@ -207,18 +199,13 @@ class JoinHandler:
         Raises:
             DilocoError: FENCED if another process has taken the id.
         """
-        state = self._engine.state
+        state = self._state
         known = state.roster.current(learner_id, incarnation)
         if known is not None and known.lease_lost:
             return True
         learner = self._engine.require_current(learner_id, incarnation)
         needs_seeder = not state.seeded and not state.seed_persisting and state.seeder is None
         return needs_seeder or learner.state.has_left
-
-    def _remember(self, request: tuple[str, str], incarnation: Incarnation) -> None:
-        self._granted[request] = incarnation
-        while len(self._granted) > _MAX_REMEMBERED:
-            self._granted.popitem(last=False)
 
     def _check_uid(self, request: pb.JoinRequest) -> None:
         """Refuses a learner that holds merged versions of another run with the same id.
@@ -255,7 +242,7 @@ class JoinHandler:
         All later joins are refused too, or the run would restart without the learners that hold its
         progress. Those learners keep training.
         """
-        state = self._engine.state
+        state = self._state
         if state.seeded or state.seed_persisting:
             return
         merged = max((x.version.global_step for x in request.held), default=0)
@@ -286,17 +273,16 @@ class JoinHandler:
         shared = shared_specs(frozen, engine.layout)
         tensors = trainable + shared
         if engine.layout is None:
-            settings = engine.settings
             first = await asyncio.to_thread(
                 first_layout,
-                settings,
+                engine.settings,
                 tensors,
                 request.layout_fingerprint,
                 engine.has_room,
                 request.tokens_per_step,
             )
             self._check_fingerprint(request, first.layout)
-            await self._fix_layout(first.layout, first.settings, frozen, request)
+            await self._fix_layout(first, frozen, request)
             first.log()
             return shared
         if self._frozen is None:
@@ -304,7 +290,7 @@ class JoinHandler:
             self._frozen = FrozenWeights(description)
             self._fingerprints = Fingerprints(description)
         self._fingerprints.check(request)
-        has_merged = engine.clock_message().own_step > 0
+        has_merged = engine.state.committed > 0
         self._frozen.check(
             request.learner_id, trainable, frozen, engine.layout, has_merged=has_merged
         )
@@ -328,13 +314,10 @@ class JoinHandler:
             )
 
     async def _fix_layout(
-        self,
-        layout: Layout,
-        settings: RunSettings,
-        frozen: list[FrozenTensor],
-        request: pb.JoinRequest,
+        self, first: FirstLayout, frozen: list[FrozenTensor], request: pb.JoinRequest
     ) -> None:
         engine = self._engine
+        layout, settings, *_ = first
         names = request.export_names_json
         if engine.check_snapshots is not None:
             await engine.check_snapshots()
@@ -388,23 +371,43 @@ class JoinHandler:
         header is written later and already holds the new values.
         """
         engine = self._engine
-        state = self._engine.state
+        state = self._state
         state.settings = state.pace.settings = settings
         state.length = RunLength(settings)
         engine.health = HealthMonitor(engine)
 
     async def _grant(self, learner_id: str, request: pb.JoinRequest, protocol: int) -> Incarnation:
         engine = self._engine
-        inherited = self._inherited_shard(learner_id)
-        shard = self._shard(learner_id, request.shard if request.HasField("shard") else inherited)
-        previous = previous_from(request)
+        claimed = request.shard if request.HasField("shard") else self._inherited_shard(learner_id)
+        shard = assign_shard(engine.core, learner_id, claimed)
+        if self._state.roster.find(learner_id) is None and len(self._state.roster) >= MAX_LEARNERS:
+            raise DilocoError(
+                Reason.NO_SHARD_LEFT,
+                f"{learner_id} cannot join: {MAX_LEARNERS} learner ids have been used, which is "
+                "the limit; reuse ids when learners restart",
+            )
+        is_rejoining = request.HasField("previous_incarnation")
+        previous = incarnation_from(request.previous_incarnation) if is_rejoining else None
         sources = source_claims_from(request.source_leases)
-        self._check_leases(request, previous, sources)  # a refused join must change nothing
+
+        def check_leases() -> None:
+            check_sources(self._state, (x.source for x in sources))
+            why = engine.core.lease_refusal(
+                learner_id, previous, sources, engine.clock(), snapshot=snapshot_from(request)
+            )
+            if why is not None:
+                raise DilocoError(
+                    Reason.LEASE_LOST,
+                    f"{learner_id} has lost its data leases: {why}; join again without them, and "
+                    "discard the training done since its last updates",
+                )
+
+        check_leases()  # a refused join must change nothing
         incarnation = await self._grant_incarnation(learner_id)
         if protocol < PROTOCOL_VERSION:
             logger.info("%s runs an earlier release; using protocol %d", learner_id, protocol)
         # The core kept running while Redis answered, and may have given the leases to another.
-        self._check_leases(request, previous, sources)
+        check_leases()
         engine.handle(
             ev.LearnerJoined(
                 learner_id=learner_id,
@@ -420,52 +423,29 @@ class JoinHandler:
         )
         return incarnation
 
-    def _check_leases(
-        self,
-        request: pb.JoinRequest,
-        previous: Incarnation | None,
-        sources: tuple[SourceClaims, ...],
-    ) -> None:
-        engine = self._engine
-        learner_id = request.learner_id
-        check_sources(engine.state, (x.source for x in sources))
-        why = engine.core.lease_refusal(
-            learner_id, previous, sources, engine.clock(), snapshot=snapshot_from(request)
-        )
-        if why is not None:
-            raise DilocoError(
-                Reason.LEASE_LOST,
-                f"{learner_id} has lost its data leases: {why}; join again without them, and "
-                "discard the training done since its last updates",
-            )
-
     def _inherited_shard(self, learner_id: str) -> int | None:
         """In a branch, returns the id's shard in the parent, or else a shard that is unused."""
         if not self._inherited_shards or learner_id in self._inherited_shards:
             return self._inherited_shards.get(learner_id)
-        state = self._engine.state
+        state = self._state
         used = {*self._inherited_shards.values(), *(x.shard for x in state.roster)}
         return next((x for x in range(state.settings.num_learners) if x not in used), None)
 
     def _inherited_step(self, learner_id: str, shard: int) -> int:
         """Returns the parent's local step for this data shard, or with leases for this id."""
         owners = []
-        if not self._engine.state.has_leased:
+        if not self._state.has_leased:
             owners = [name for name, number in self._inherited_shards.items() if number == shard]
         return max(self._inherited_steps.get(name, 0) for name in owners or [learner_id])
 
     def _check_division(self) -> None:
         """Warns at the first join if a branch and its parent differ in their data shards."""
-        state = self._engine.state
+        state = self._state
         before = 1 + max(self._inherited_shards.values(), default=-1)
         now = state.settings.num_learners
         is_first = len(state.roster) == 1 and not any(x.local_step for x in state.roster)
-        if (
-            is_first
-            and self._engine.positions.current().shards
-            and not state.has_leased
-            and before not in (0, now)
-        ):
+        has_positions = self._engine.positions.current().shards and not state.has_leased
+        if is_first and has_positions and before not in (0, now):
             self._engine.warnings.warn(
                 Reason.DATA_REPLAYED,
                 "fleet",
@@ -473,17 +453,6 @@ class JoinHandler:
                 "branch. On the parent's data, it repeats some samples and leaves out others; keep "
                 "num_learners. New data is unaffected",
             )
-
-    def _shard(self, learner_id: str, claimed: int | None) -> int:
-        state = self._engine.state
-        shard = assign_shard(self._engine.core, learner_id, claimed)
-        if state.roster.find(learner_id) is None and len(state.roster) >= MAX_LEARNERS:
-            raise DilocoError(
-                Reason.NO_SHARD_LEFT,
-                f"{learner_id} cannot join: {MAX_LEARNERS} learner ids have been used, which is "
-                "the limit; reuse ids when learners restart",
-            )
-        return shard
 
     def _response(
         self, learner_id: str, incarnation: Incarnation, protocol: int
@@ -528,7 +497,7 @@ class JoinHandler:
         therefore cannot record an unused incarnation, by which the next leader would fence a
         healthy learner.
         """
-        state = self._engine.state
+        state = self._state
         while True:
             proposed = state.roster.next_incarnation(learner_id, state.term)
             try:

@@ -21,10 +21,9 @@ from synchronizer_server.core import events as ev
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.fragments import fetches
 from synchronizer_server.fragments.arrivals import Arrival, Arrivals
-from synchronizer_server.fragments.kept import FragmentVersion, KeptCopies
 from synchronizer_server.fragments.merger import SMALL_ELEMENTS, Merged, shift_to
 from synchronizer_server.fragments.pending_pushes import PendingPush
-from synchronizer_server.fragments.updates import Update
+from synchronizer_server.fragments.updates import FragmentVersion, KeptCopies, Update
 from synchronizer_server.leader.fragments import Fragments
 from synchronizer_server.leader.term import LeaderTerm
 from synchronizer_server.rpc.stripes import WatchStripes
@@ -240,10 +239,6 @@ class LocalFragments(Fragments):
     async def keep_only(self, versions: Collection[FragmentVersion]) -> None:
         """See `Fragments`."""
         self.kept.keep_only(versions)
-
-    def update_bytes(self, newest: Update) -> int:
-        """See `Fragments`."""
-        return len(newest.payload)
 
     def pin(self, cut: Cut, on_copied: Callable[[], None]) -> asyncio.Future[None]:
         """See `Fragments`."""

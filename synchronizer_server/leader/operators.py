@@ -16,7 +16,7 @@ from decoupled_diloco.v1 import admin_pb2 as pb
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.roster import LearnerState
 from synchronizer_server.leader.engine import Engine
-from synchronizer_server.leader.heartbeats import record_departure
+from synchronizer_server.leader.heartbeats import remove_learner
 from synchronizer_server.rpc.convert import one_line
 from synchronizer_server.tasks import shield
 
@@ -56,14 +56,11 @@ async def set_quorum(engine: Engine, request: pb.SetQuorumRequest) -> pb.SetQuor
         engine.tape.note("quorum", "", quorum=quorum)
     engine.handle(ev.QuorumSet(quorum=quorum))
     num_live = len(engine.state.roster.taking_part())
-    above = f"; only {num_live} learners are live: merging waits for more"
-    logger.log(
-        logging.WARNING if quorum > num_live else logging.INFO,
-        "quorum set to %d (was %d)%s",
-        quorum,
-        before,
-        above if quorum > num_live else "",
+    above = (
+        f"; only {num_live} learners are live: merging waits for more" if quorum > num_live else ""
     )
+    level = logging.WARNING if above else logging.INFO
+    logger.log(level, "quorum set to %d (was %d)%s", quorum, before, above)
     engine.journal.write("quorum", quorum=quorum, before=before)
     return pb.SetQuorumResponse(quorum=quorum)
 
@@ -91,11 +88,7 @@ async def drain_learner(engine: Engine, request: pb.DrainLearnerRequest) -> pb.D
     logger.info("%s is asked to leave: %s", learner_id, reason)
     engine.journal.write("drain", learner_id=learner_id, reason=reason)
     if is_absent:
-        why = "retired in its absence"
-        engine.handle(
-            ev.LearnerLeft(learner_id=learner_id, incarnation=learner.incarnation, reason=why)
-        )
-        await record_departure(engine, learner)
+        await remove_learner(engine, learner, "retired in its absence")
     return pb.DrainLearnerResponse(retired=is_absent)
 
 

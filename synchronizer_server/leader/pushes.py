@@ -25,6 +25,7 @@ from synchronizer_server.leader.staging import (
     stage_whole,
     wait_for_room,
 )
+from synchronizer_server.rpc.limits import time_limit
 from synchronizer_server.tasks import shield
 
 _BACKLOG_S: Final = 0.5
@@ -73,7 +74,16 @@ async def _push_outer_gradient(
     engine: Engine, key: PushKey, header: pb.PushHeader, requests: AsyncIterator[pb.PushRequest]
 ) -> pb.PushResponse:
     try:
-        opened = _opened(engine, key, header)
+        opened = ev.PushOpened(
+            key=key,
+            term=header.term,
+            base=version_from(header.base),
+            local_step=check_count(header.local_step, "a local step"),
+            num_tokens=header.num_tokens,
+            num_steps=header.num_steps,
+            has_feedback=header.has_feedback,
+            num_missed=header.num_missed,
+        )
     except DilocoError as error:
         if engine.state.roster.current(key.learner_id, key.incarnation) is not None:
             engine.handle(failed(key, error))  # so that the round stops waiting for this push
@@ -106,19 +116,6 @@ def _send_directly(engine: Engine) -> pb.PushResponse:
         outcome=pb.PUSH_OUTCOME_RESUME,
         shard_addresses=engine.fragments.addresses or [""],
         clock=engine.clock_message(),
-    )
-
-
-def _opened(engine: Engine, key: PushKey, header: pb.PushHeader) -> ev.PushOpened:
-    return ev.PushOpened(
-        key=key,
-        term=header.term,
-        base=version_from(header.base),
-        local_step=check_count(header.local_step, "a local step"),
-        num_tokens=header.num_tokens,
-        num_steps=header.num_steps,
-        has_feedback=header.has_feedback,
-        num_missed=header.num_missed,
     )
 
 
@@ -205,8 +202,7 @@ async def _receive_seed(
     if num_bytes and not engine.pending_pushes.has_room(key.learner_id, num_bytes):
         why = "too many bytes are in flight; push again later"
         error = DilocoError(Reason.OUT_OF_MEMORY_BUDGET, why)
-        engine.refusals.refused("Push", error, key.learner_id)
-        raise error
+        raise engine.refusals.refused("Push", error, key.learner_id)
     transfer = PendingPush(key, header.encoding)
     stripes = engine.striped_pushes
     try:
@@ -234,6 +230,7 @@ async def _seed_deadline(engine: Engine, key: PushKey) -> AsyncIterator[Callable
     """
     learner_id, incarnation, _, fragment = key
     limit_s = engine.settings.push_timeout_s
+    why = f"no chunk of the push arrived within {limit_s:g} s"
     staged = 0.0
 
     def progressed(num_bytes: int) -> None:
@@ -250,11 +247,8 @@ async def _seed_deadline(engine: Engine, key: PushKey) -> AsyncIterator[Callable
             engine.handle(event)
 
     try:
-        async with asyncio.timeout(limit_s) as limit:
+        async with time_limit(limit_s, why) as limit:
             yield progressed
-    except TimeoutError:
-        why = f"no chunk of the push arrived within {limit_s:g} s"
-        raise DilocoError(Reason.NO_PROGRESS, why) from None
     finally:
         staged = math.inf  # A late report must not touch the timeout.
 

@@ -36,10 +36,9 @@ from synchronizer_server.capacity.flattening import Hub
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.core.rounds import RoundState
-from synchronizer_server.fragments.kept import FragmentVersion
 from synchronizer_server.fragments.merger import Merged
 from synchronizer_server.fragments.pending_pushes import PendingPush
-from synchronizer_server.fragments.updates import Update, without_values
+from synchronizer_server.fragments.updates import FragmentVersion, Update, without_values
 from synchronizer_server.leader.fragments import Fragments
 from synchronizer_server.leader.laggards import warn_of_laggards
 from synchronizer_server.leader.shard_proxy import (
@@ -86,13 +85,11 @@ class ShardedFragments(Fragments):
         self.group: Group | None = None
         self._expected: dict[PendingPush, RangedPush] = {}
         self._validating: dict[PendingPush, asyncio.Task[None]] = {}
-        self._update_bytes: dict[int, int] = {}
         self._relaying = asyncio.Lock()  # only one whole fragment is put together at a time
         self._run: tuple[RunDescription, Layout] | None = None
         self._serving = asyncio.Event()
         self._outcomes: dict[int, asyncio.Future[bool]] = {}
         self._pinned: tuple[Version, ...] = ()
-        self._saving: asyncio.Task[None] | None = None
         self._changes = ChangeLogger(logger)
         self._checked: Group | None = None
         self._apart = ""  # why the shards of the checked group do not reach each other
@@ -161,7 +158,6 @@ class ShardedFragments(Fragments):
 
     def close(self) -> None:
         """Ends the wait of every accepted push, at the end of the term."""
-        self.unpin()
         for view in self._shards.views:
             view.on_damage = lambda _: None
         if self.group is not None:
@@ -388,7 +384,6 @@ class ShardedFragments(Fragments):
         fragment = order.fragment
         if prepared is None or group is not self.group:
             return None  # the group has ended, which paused the rounds
-        self._update_bytes[fragment] = prepared.update_bytes
         version = Version(self._term.claim.term, order.global_step, prepared.digest)
         state = without_values(version)
         if prepared.is_whole or order.HasField("roll_back_to"):
@@ -401,6 +396,7 @@ class ShardedFragments(Fragments):
                 codec=codec_in_force(self._term.settings.codec_down, order.codec),
                 num_elements=group.ranges(fragment)[-1].stop,
                 payload=b"",
+                sharded_bytes=prepared.update_bytes,
             )
         return Merged(state=state, update=update)
 
@@ -451,20 +447,10 @@ class ShardedFragments(Fragments):
         """See `Fragments`."""
         await self.connected().keep_only(versions)
 
-    def update_bytes(self, newest: Update) -> int:
-        """See `Fragments`."""
-        return self._update_bytes[newest.fragment]
-
     def pin(self, cut: Cut, on_copied: Callable[[], None]) -> asyncio.Task[None]:
         """See `Fragments`. The shards keep the versions until they have written them."""
         self._pinned = cut.record.versions
-        self._saving = asyncio.create_task(self._save(cut, on_copied))
-        return self._saving
-
-    def unpin(self) -> None:
-        """See `Fragments`."""
-        if self._saving is not None:
-            self._saving.cancel()
+        return asyncio.create_task(self._save(cut, on_copied))
 
     async def _save(self, cut: Cut, on_copied: Callable[[], None]) -> None:
         uploads = self._term.uploads

@@ -68,7 +68,7 @@ class SnapshotCoordinator:
         self._positions_at_cut = positions.current()
         self._requests: OrderedDict[str, asyncio.Future[SnapshotName]] = OrderedDict()
         self._num_copied = 0
-        self._pinned: asyncio.Future[None] | None = None
+        self._pinned: asyncio.Future[None] = asyncio.Future()
         self._versions: tuple[str, ...] = ()
         self._awaited: dict[str, Incarnation] = {}
         self.num_complete = self.num_failed = self._num_repeats = 0
@@ -215,35 +215,25 @@ class SnapshotCoordinator:
 
     def status(self) -> admin_pb2.SnapshotStatus:
         """Returns the status of the newest snapshots."""
-        pending = self._term.core.snapshots.pending
-        last = self._last
-        return admin_pb2.SnapshotStatus(
-            complete=str(self.complete or ""),
-            pending=str(self._name(pending.global_step)) if pending is not None else "",
-            awaited=sorted(pending.awaited) if pending is not None else (),
-            last=str(self._name(last.global_step)) if last is not None else "",
-            participants=last.participants if last is not None else (),
-            left_out=last.left_out if last is not None else {},
-            failure=last.failure if last is not None else "",
-            num_files_copied=self._num_copied if pending is not None else 0,
-        )
+        status = admin_pb2.SnapshotStatus(complete=str(self.complete or ""))
+        if (pending := self._term.core.snapshots.pending) is not None:
+            status.pending = str(self._name(pending.global_step))
+            status.awaited.extend(sorted(pending.awaited))
+            status.num_files_copied = self._num_copied
+        if (last := self._last) is not None:
+            status.last = str(self._name(last.global_step))
+            status.participants.extend(last.participants)
+            status.left_out.update(last.left_out)
+            status.failure = last.failure
+        return status
 
     # -- effects -----------------------------------------------------------------------------------
-
-    def carry_out(self, effect: fx.BeginSnapshot | fx.KeepSnapshot | fx.EndSnapshot) -> None:
-        """Carries out an effect."""
-        match effect:
-            case fx.BeginSnapshot():
-                self._begin(effect)
-            case fx.KeepSnapshot():
-                self._term.spawn(self._keep(effect))
-            case fx.EndSnapshot():
-                self._end(effect)
 
     def _name(self, global_step: int) -> SnapshotName:
         return SnapshotName(self._term.state.term, global_step)
 
-    def _begin(self, effect: fx.BeginSnapshot) -> None:
+    def begin(self, effect: fx.BeginSnapshot) -> None:
+        """Pins the round that was just published, and notifies the learners."""
         name = self._name(effect.global_step)
         self._versions = tuple(str(version) for version in self._term.updates.versions())
         live = self._term.state.roster.live()
@@ -254,9 +244,10 @@ class SnapshotCoordinator:
         assert cut is not None, "a round has been published"
         assert cut.record.global_step == effect.global_step, "the next is not persisted yet"
         self._num_copied = 0
-        self._pinned = self._term.fragments.pin(cut, self._count_copy)
+        self._pinned = pinned = self._term.fragments.pin(cut, self._count_copy)
         self._positions_at_cut = self._positions.current()
-        self._term.spawn(self._watch_pin(effect.global_step, self._pinned))
+        watching = self._term.spawn(self._watch_pin(effect.global_step, pinned))
+        watching.add_done_callback(lambda _: pinned.cancel())  # The term may end before it starts.
         self._notify(effect.global_step, over=False)
         self._schedule.on_begun(effect.global_step, self._term.clock())
         # Scripts that end an open-ended run may return any number of times, so that is no end.
@@ -274,7 +265,7 @@ class SnapshotCoordinator:
 
     async def _watch_pin(self, global_step: int, pinned: asyncio.Future[None]) -> None:
         try:
-            await shield(pinned)
+            await pinned
         except DilocoError as error:
             await self._fail(global_step, error)
 
@@ -291,12 +282,12 @@ class SnapshotCoordinator:
             self._num_repeats = 0
         self._term.handle(ev.SnapshotFailed(global_step=global_step, message=message))
 
-    async def _keep(self, effect: fx.KeepSnapshot) -> None:
+    async def keep(self, effect: fx.KeepSnapshot) -> None:
+        """Completes the snapshot, once it is pinned."""
         settings = self._term.settings
         store = self._term.store
         name = self._name(effect.global_step)
         keep = settings.keep_snapshots
-        assert self._pinned is not None, "begun before it is kept"
         try:
             await shield(self._pinned)
         except DilocoError:
@@ -326,14 +317,15 @@ class SnapshotCoordinator:
             self._num_repeats = 0
             self._term.handle(ev.SnapshotKept(global_step=effect.global_step))
 
-    def _end(self, effect: fx.EndSnapshot) -> None:
+    def end(self, effect: fx.EndSnapshot) -> None:
+        """Reports the outcome."""
         name = self._name(effect.global_step)
         self._last = effect
         self._schedule.on_ended(self._term.clock())
         self._is_permanent &= self._num_repeats > 0
         if effect.failure:
             self.num_failed += 1
-            self._term.fragments.unpin()
+            self._pinned.cancel()
             self._warn(f"snapshot {name} failed: {effect.failure}")
             self._term.spawn(self._drop(name, self._term.uploads))
         else:
@@ -369,15 +361,11 @@ class SnapshotCoordinator:
             if self._awaited.get(x.learner_id) == x.incarnation
             and effect.left_out.get(x.learner_id) not in (None, DONATING)
         ]
-        if not missing:
-            self._term.warnings.resolve(Reason.CHECKPOINT_FAILED, _SUBJECT)
-            return
-        self._term.warnings.warn(
-            Reason.CHECKPOINT_FAILED,
-            _SUBJECT,
+        message = (
             f"snapshot {name} holds the model, but not the optimizer state of these learners; see "
-            f"their logs: {', '.join(missing)}",
+            f"their logs: {', '.join(missing)}"
         )
+        self._term.warnings.set(Reason.CHECKPOINT_FAILED, _SUBJECT, message if missing else "")
 
     async def _drop(self, name: SnapshotName, uploads: SnapshotUploads | None = None) -> None:
         """Removes a snapshot from the store, and with ``uploads`` from object storage too."""

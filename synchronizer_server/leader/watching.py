@@ -226,7 +226,7 @@ class _Watcher:
         newest = engine.updates.newest_update(fragment)
         num_missed = engine.updates.num_missed(fragment, self._held.get(fragment))
         if newest is not None and num_missed:
-            num_bytes = num_missed * engine.fragments.update_bytes(newest)
+            num_bytes = num_missed * newest.num_bytes
             if num_missed == 1 or num_bytes < whole_bytes:
                 return num_bytes, newest.codec
         return whole_bytes, FULL_CODEC
@@ -236,14 +236,12 @@ class _Watcher:
         return min(carried, self._max_chunk_bytes)
 
     def _header(self, update: Update) -> pb.UpdateHeader:
-        return pb.UpdateHeader(
-            kind=pb.UPDATE_KIND_FULL if update.base is None else pb.UPDATE_KIND_DELTA,
-            fragment=update.fragment,
-            base=None if update.base is None else version_to(self._held[update.fragment]),
-            result=version_to(update.result),
-            encoding=update.encoding(),
-            clock=self._engine.clock_message(),
-        )
+        header = update.header()
+        header.fragment = update.fragment
+        header.clock.CopyFrom(self._engine.clock_message())
+        if update.base is not None:  # The watcher may know the same values as another version.
+            header.base.CopyFrom(version_to(self._held[update.fragment]))
+        return header
 
 
 def _learner(engine: Engine, request: Download) -> str | None:

@@ -76,7 +76,7 @@ class ShardProcess:
                     store=store,
                     reads=reads,
                     snapshots=snapshots,
-                    checks=checks,
+                    long_reads=checks,
                     scratch=settings.store,
                 ),
                 dial=partial(open_channel, purpose="shard-copy", security=security),

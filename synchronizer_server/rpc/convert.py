@@ -1,6 +1,5 @@
 """Validates and converts the message fields that only the synchronizer reads."""
 
-import math
 from collections.abc import Sequence
 from typing import Final
 
@@ -8,7 +7,6 @@ from decoupled_diloco.errors import UsageError
 from decoupled_diloco.layout.parts import check_num_tensors
 from decoupled_diloco.rpc.wire import (
     check_count,
-    incarnation_from,
     malformed,
     seed_from,
     source_from,
@@ -18,21 +16,13 @@ from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
 from decoupled_diloco.values.data_sources import MAX_SOURCES
 from decoupled_diloco.values.packed_places import PackedPlaces
-from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core.data.leases import MAX_OPEN_LEASES
 from synchronizer_server.core.data.records import DataLease, DataRange, LeaseWish, SourceClaims
-from synchronizer_server.core.effects import Outcome
 
 MAX_ID_CHARS: Final = 128
 MAX_DIMENSIONS: Final = 8
 MAX_FRAGMENTS: Final = 20_000
 _MAX_REASON_CHARS: Final = 200
-
-OUTCOMES: Final = {
-    Outcome.ACCEPTED: pb.PUSH_OUTCOME_ACCEPTED,
-    Outcome.DROPPED: pb.PUSH_OUTCOME_DROPPED,
-    Outcome.REFUSED: pb.PUSH_OUTCOME_REFUSED,
-}
 
 MAX_CLAIMED_LEASES: Final = 2 * MAX_OPEN_LEASES
 _MAX_CLAIMS_IN_ALL: Final = 64 * MAX_SOURCES
@@ -72,17 +62,11 @@ def check_tensors(messages: Sequence[types_pb2.TensorSpec]) -> None:
             )
 
 
-def loss_from(message: pb.InnerStep) -> float | None:
-    """Returns the reported loss, or None if it is absent or not finite."""
-    has_loss = message.HasField("loss") and math.isfinite(message.loss)
-    return message.loss if has_loss else None
-
-
-def previous_from(request: pb.JoinRequest) -> Incarnation | None:
-    """Returns the incarnation that the joining process had before, if any."""
-    if not request.HasField("previous_incarnation"):
-        return None
-    return incarnation_from(request.previous_incarnation)
+def known_steps_from(clock: types_pb2.Clock) -> tuple[int, ...]:
+    """Returns a learner's version vector. Raises MALFORMED if it is implausibly long."""
+    if len(clock.known_global_steps) > MAX_FRAGMENTS:
+        raise malformed(f"too many fragment versions: {len(clock.known_global_steps)}")
+    return tuple(clock.known_global_steps)
 
 
 def snapshot_from(request: pb.JoinRequest) -> str:

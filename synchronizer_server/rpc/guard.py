@@ -15,7 +15,7 @@ import math
 import re
 from collections import OrderedDict
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import Any, Final
 from urllib.parse import unquote
@@ -27,14 +27,10 @@ from google.protobuf.message import DecodeError
 from decoupled_diloco.codecs import CHUNK_BYTES, MAX_CHUNK_BYTES
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.channel import Address, parse_address
-from decoupled_diloco.rpc.raw_chunks import RawChunk, deserializer, parse_raw, serialize
+from decoupled_diloco.rpc.raw_chunks import deserializer, parse_raw, serialize
 from decoupled_diloco.rpc.wire import malformed
 from decoupled_diloco.security.accounts import require_own
 from decoupled_diloco.security.identity import Identity, TokenRegistry, identify, require_learner
-from decoupled_diloco.v1 import synchronizer_pb2 as pb
-from decoupled_diloco.v1.buffers_pb2 import OfferBuffersRequest
-from decoupled_diloco.v1.probe_pb2 import ProbeRequest
-from decoupled_diloco.v1.shard_pb2 import WriteRequest
 from synchronizer_server.rpc.access import DENY_ALL, OPERATORS, PUBLIC, RULES, Rule
 from synchronizer_server.rpc.answers import Context, refuse
 from synchronizer_server.rpc.limits import HELLO_S, PeerLimits, Throttle
@@ -126,35 +122,28 @@ class _Call:
                 require_learner(self.peer, learner_id)
 
 
+@dataclass(eq=False)
 class Guard(grpc.aio.ServerInterceptor):
     """Applies the access rules and the per-peer limits.
 
     Plaintext callers are anonymous and may call everything. Without `--insecure`, plaintext is
     served only on loopback, and only to the server's own account.
 
-    Args:
+    Attributes:
         limits: counts each peer's open streams and message rate.
         denied: raises for a peer on the deny list; also checked during streams.
         now: the current time in UTC, for certificate expiry.
         rules: the access rule of each method.
     """
 
-    def __init__(
-        self,
-        identify: Identify,
-        limits: PeerLimits,
-        refusals: Refusals,
-        denied: Callable[[Identity], None] | None = None,
-        now: Callable[[], datetime] = lambda: datetime.now(UTC),
-        *,
-        rules: Mapping[str, Rule] = RULES,
-    ) -> None:
-        self._rules = rules
-        self._identify = identify
-        self._limits = limits
-        self._refusals = refusals
-        self._denied = denied
-        self._now = now
+    identify: Identify
+    limits: PeerLimits
+    refusals: Refusals
+    denied: Callable[[Identity], None] | None = None
+    now: Callable[[], datetime] = lambda: datetime.now(UTC)
+    rules: Mapping[str, Rule] = field(default_factory=lambda: RULES)
+
+    def __post_init__(self) -> None:
         self._addresses: OrderedDict[str, str] = OrderedDict()
         self._handlers: dict[str, _Handler] = {}
 
@@ -174,7 +163,7 @@ class Guard(grpc.aio.ServerInterceptor):
 
     def _wrap(self, method: str, handler: _Handler) -> _Handler:
         """Returns a handler that checks each call, and then passes it to the given one."""
-        rule = self._rules.get(method, DENY_ALL)
+        rule = self.rules.get(method, DENY_ALL)
         name = method.rpartition("/")[2]
         serve = (
             handler.stream_stream
@@ -202,7 +191,7 @@ class Guard(grpc.aio.ServerInterceptor):
         if handler.request_streaming:
             return messages
         # Without a timeout, a call could be opened now and used after its certificate expires.
-        limit_s = max(self._limits.bounds.stream_timeout_s, HELLO_S)
+        limit_s = max(self.limits.bounds.stream_timeout_s, HELLO_S)
         try:
             async with contextlib.aclosing(messages), asyncio.timeout(limit_s):
                 message = await anext(messages, None)
@@ -226,23 +215,23 @@ class Guard(grpc.aio.ServerInterceptor):
         """Admits a call after any rate-limit delay, or aborts it."""
         name = address = _PORT.sub("", context.peer())
         try:
-            peer = self._identify(context)
+            peer = self.identify(context)
             if peer is None:
-                return _Call(method, rule, None, address, self._limits.new_throttle(), lasts)
+                return _Call(method, rule, None, address, self.limits.new_throttle(), lasts)
             name = f"{peer} at {address}"
-            throttle = self._limits.enter(str(peer), peer.role)
+            throttle = self.limits.enter(str(peer), peer.role)
             # The call counts until gRPC ends it: its response may outlast the handler.
             context.add_done_callback(
-                lambda _: self._limits.leave(str(peer))  # type: ignore[arg-type] # any callable does
+                lambda _: self.limits.leave(str(peer))  # type: ignore[arg-type] # any callable does
             )
             call = _Call(method, rule, peer, name, throttle, lasts)
             await self._hold_back(call, rule.weight)
-            peer.check_time(self._now())
+            peer.check_time(self.now())
             self._check_still(call)
             call.check_role()
         except DilocoError as error:
             if error.reason is not Reason.UNAVAILABLE:  # The caller has gone.
-                self._refusals.refused(method, error, name)
+                self.refusals.refused(method, error, name)
             await refuse(context, error)
         self._note(call, str(peer), address)
         return call
@@ -252,10 +241,8 @@ class Guard(grpc.aio.ServerInterceptor):
         facts = {"method": call.method, "peer": call.name}
         if call.rule.roles == OPERATORS:
             logger.info("%s by %s", call.method, call.name, extra=facts)
-        elif call.rule.begins and self._addresses.get(peer_id) != address:
-            before = (
-                f", before from {self._addresses[peer_id]}" if peer_id in self._addresses else ""
-            )
+        elif call.rule.begins and (earlier := self._addresses.get(peer_id)) != address:
+            before = f", before from {earlier}" if earlier else ""
             logger.info("%s by %s%s", call.method, call.name, before, extra=facts)
             self._addresses[peer_id] = address
             while len(self._addresses) > _MAX_ADDRESSES:
@@ -266,31 +253,31 @@ class Guard(grpc.aio.ServerInterceptor):
         if call.peer is None:
             return
         if call.lasts:
-            call.peer.check_time(self._now())
-        if self._denied is not None:
-            self._denied(call.peer)
+            call.peer.check_time(self.now())
+        if self.denied is not None:
+            self.denied(call.peer)
 
     def _refused(self, call: _Call, error: DilocoError) -> None:
         if not call.is_refused:
             call.is_refused = True
-            self._refusals.refused(call.method, error, call.name)
+            self.refusals.refused(call.method, error, call.name)
 
     def _left_s(self, call: _Call) -> float | None:
         """Returns the seconds until the caller's certificate expires; None if it does not."""
         if call.peer is None or call.peer.not_after is None:
             return None
-        return max((call.peer.not_after - self._now()).total_seconds(), 0.0)
+        return max((call.peer.not_after - self.now()).total_seconds(), 0.0)
 
     async def _hold_back(self, call: _Call, weight: float = 1.0) -> None:
         """Waits if the peer exceeds its message rate."""
         delay_s = call.throttle.delay_s(weight)
         if delay_s > 0.0:
-            per_s = self._limits.bounds.peer_message_rate
-            self._refusals.delayed(call.method, call.name, per_s)
+            per_s = self.limits.bounds.peer_message_rate
+            self.refusals.delayed(call.method, call.name, per_s)
             await asyncio.sleep(delay_s)
 
     async def _requests(
-        self, call: _Call, requests: AsyncIterator[bytes], decode: Callable[[bytes], object]
+        self, call: _Call, requests: AsyncIterator[bytes], decode: Callable[[bytes], Any]
     ) -> AsyncGenerator[object]:
         """Yields a stream's requests, checked, decoded and rate-limited.
 
@@ -314,7 +301,7 @@ class Guard(grpc.aio.ServerInterceptor):
                 message = decode(data)
                 del data
                 call.check(message)
-                is_chunk = rule.is_bulk and _is_chunk(message)
+                is_chunk = rule.is_bulk and message.WhichOneof("kind") == "chunk"
                 if not is_chunk:
                     call.check_size(num_bytes, rule.max_bytes)
             except DilocoError as error:
@@ -381,7 +368,7 @@ class Guard(grpc.aio.ServerInterceptor):
 
     async def _wait_for_stall(self, call: _Call) -> DilocoError:
         """Returns an error once a write has taken too long. That saves a timer for each write."""
-        limit_s = self._limits.bounds.stream_timeout_s
+        limit_s = self.limits.bounds.stream_timeout_s
         loop = asyncio.get_running_loop()
         since = math.inf
         while since == math.inf or since != call.writing_since:
@@ -429,15 +416,3 @@ def _most_bytes(rule: Rule, data: bytes) -> int:
     # Only a raw chunk may be large, because protobuf never decodes it.
     is_raw = rule.large_chunks is not None and parse_raw(rule.large_chunks, data) is not None
     return (MAX_CHUNK_BYTES if is_raw else CHUNK_BYTES) + FULL_BYTES
-
-
-def _is_chunk(message: object) -> bool:
-    kinds = (
-        RawChunk,
-        pb.PushRequest,
-        pb.RecoverRequest,
-        OfferBuffersRequest,
-        WriteRequest,
-        ProbeRequest,
-    )
-    return isinstance(message, kinds) and message.WhichOneof("kind") == "chunk"

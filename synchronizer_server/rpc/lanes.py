@@ -14,7 +14,7 @@ from decoupled_diloco.codecs import MAX_PARTS
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.wire import malformed
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
-from synchronizer_server.rpc.limits import StreamLimits
+from synchronizer_server.rpc.limits import StreamLimits, time_limit
 from synchronizer_server.rpc.stripes import Rendezvous
 
 _Chunks = asyncio.Queue[pb.RecoverResponse | None]
@@ -60,9 +60,5 @@ class Lanes:
 
 
 async def _within[T](work: Awaitable[T], limit_s: float) -> T:
-    try:
-        async with asyncio.timeout(limit_s):
-            return await work
-    except TimeoutError:
-        why = f"a window of inner state did not advance for {limit_s:g} s"
-        raise DilocoError(Reason.NO_PROGRESS, why) from None
+    async with time_limit(limit_s, f"a window of inner state did not advance for {limit_s:g} s"):
+        return await work

@@ -4,7 +4,7 @@ import asyncio
 import math
 from collections import Counter, OrderedDict
 from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, asynccontextmanager, contextmanager
 from dataclasses import dataclass
 from typing import Final
 
@@ -95,6 +95,18 @@ def counted[K](counter: Counter[K], key: K, number: int = 1) -> Iterator[None]:
             del counter[key]
 
 
+@asynccontextmanager
+async def time_limit(
+    limit_s: float, why: str, reason: Reason = Reason.NO_PROGRESS
+) -> AsyncIterator[asyncio.Timeout]:
+    """Like `asyncio.timeout`, but raises a DilocoError."""
+    try:
+        async with asyncio.timeout(limit_s) as limit:
+            yield limit
+    except TimeoutError:
+        raise DilocoError(reason, why) from None
+
+
 class StreamLimits:
     """Counts the open streams of one synchronizer process.
 
@@ -123,8 +135,7 @@ class StreamLimits:
         try:
             async with asyncio.timeout(HELLO_S) as limit:
                 self._silent[key] = limit
-                if self._are_too_many():
-                    self._close_oldest()
+                self._close_oldest_if_crowded()
                 return await anext(aiter(requests), None)
         except TimeoutError:
             was_oldest = key not in self._silent
@@ -140,26 +151,23 @@ class StreamLimits:
             error = DilocoError(
                 Reason.NO_PROGRESS, f"no message arrived within {HELLO_S:g} s of opening the stream"
             )
-        self._refusals.refused(kind.capitalize(), error, "an unidentified peer")
-        raise error
+        raise self._refusals.refused(kind.capitalize(), error, "an unidentified peer")
 
-    async def opening[M: Message](self, kind: str, requests: AsyncIterator[M], name: str) -> M:
-        """Like `first`, but raises MALFORMED unless the stream ``name`` begins with a hello."""
+    async def opening[M: Message](
+        self, kind: str, requests: AsyncIterator[M], name: str, field: str = "hello"
+    ) -> M:
+        """Like `first`, but raises MALFORMED unless the stream ``name`` begins with a ``field``."""
         first = await self.first(kind, requests)
-        if first is None or first.WhichOneof("kind") != "hello":
-            raise malformed(f"{name} does not begin with a hello")
+        if first is None or first.WhichOneof("kind") != field:
+            raise malformed(f"{name} does not begin with a {field}")
         return first
 
-    def _close_oldest(self) -> None:
-        _, limit = self._silent.popitem(last=False)
-        if not limit.expired():
-            limit.reschedule(asyncio.get_running_loop().time())
-
-    def _are_too_many(self) -> bool:
-        num_silent = len(self._silent)
-        if num_silent <= MAX_SILENT:
-            return False
-        return num_silent > MAX_SILENT + SILENT_PER_LEARNER * self.num_learners()
+    def _close_oldest_if_crowded(self) -> None:
+        excess = len(self._silent) - MAX_SILENT
+        if excess > 0 and excess > SILENT_PER_LEARNER * self.num_learners():
+            _, limit = self._silent.popitem(last=False)
+            if not limit.expired():
+                limit.reschedule(asyncio.get_running_loop().time())
 
     def hold(self, kind: str, peer: str, most: int = MAX_PER_PEER) -> AbstractContextManager[None]:
         """Counts a stream while it is open.
@@ -179,8 +187,7 @@ class StreamLimits:
                 f"{most} {kind} streams of {peer or 'observers'} are open, which is the limit; "
                 "close some, or wait until broken ones are detected",
             )
-            self._refusals.refused(kind.capitalize(), error, peer or "observers")
-            raise error
+            raise self._refusals.refused(kind.capitalize(), error, peer or "observers")
         return counted(self._open, key)
 
 

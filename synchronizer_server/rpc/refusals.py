@@ -46,8 +46,8 @@ class Refusals:
         self.calls: Counter[tuple[str, str]] = Counter()
         self.num_delayed = 0
 
-    def refused(self, method: str, error: DilocoError, peer: str) -> None:
-        """Records a refused call.
+    def refused(self, method: str, error: DilocoError, peer: str) -> DilocoError:
+        """Records a refused call, and returns its error.
 
         Args:
             method: its name, without the service.
@@ -56,6 +56,7 @@ class Refusals:
         """
         self.calls[method, str(error.reason)] += 1
         self._log(method, str(error.reason), peer, error.message)
+        return error
 
     def delayed(self, method: str, peer: str, per_s: float) -> None:
         """Records a message that the rate limit delayed."""
@@ -72,29 +73,17 @@ class Refusals:
         if not self._has_room(now):
             self._num_suppressed += 1
             return
-        more = (
-            f" ({logged.since} more since the last such line)"
-            if logged is not None and logged.since
-            else ""
-        )
-        suppressed = (
-            f" ({self._num_suppressed} other lines were suppressed)" if self._num_suppressed else ""
-        )
+        if logged is not None and logged.since:
+            detail += f" ({logged.since} more since the last such line)"
+        if self._num_suppressed:
+            detail += f" ({self._num_suppressed} other lines were suppressed)"
         self._num_suppressed = 0
         self._logged[key] = _Logged(now)
         self._logged.move_to_end(key)
         if len(self._logged) > _MAX_REMEMBERED:
             self._logged.popitem(last=False)
-        logger.warning(
-            "%s of %s: %s: %s%s%s",
-            method,
-            peer,
-            reason,
-            detail,
-            more,
-            suppressed,
-            extra={"method": method, "peer": peer, "reason": reason},
-        )
+        facts = {"method": method, "peer": peer, "reason": reason}
+        logger.warning("%s of %s: %s: %s", method, peer, reason, detail, extra=facts)
 
     def _has_room(self, now: float) -> bool:
         if now - self._window_at >= SAME_S:

@@ -22,7 +22,7 @@ from synchronizer_server.leader import operators
 from synchronizer_server.leader.engine import Engine
 from synchronizer_server.leader.frozen import list_unshared_digests
 from synchronizer_server.leader.idempotency import Command
-from synchronizer_server.rpc.answers import unary
+from synchronizer_server.rpc.answers import Rpc, unary
 from synchronizer_server.rpc.convert import MAX_ID_CHARS, check_id
 from synchronizer_server.service.switchboard import Switchboard
 from synchronizer_server.store.base import RunDescription
@@ -30,6 +30,16 @@ from synchronizer_server.store.base import RunDescription
 _NO_PEERS = (
     "this synchronizer has no peers: it is always the leader, so there is nothing to promote"
 )
+
+
+def _once(command: Callable[[Engine, Any], Coroutine[Any, Any, Message]]) -> Rpc:
+    """Returns the RPC of an operator's command, which a repeated request does not run again."""
+
+    async def serve(service: AdminService, request: Command) -> Message:
+        leading = service._board.require_leading()
+        return await leading.once.do(partial(command, leading.engine), request)
+
+    return unary(serve)
 
 
 class AdminService(rpc.AdminServiceServicer):
@@ -77,15 +87,9 @@ class AdminService(rpc.AdminServiceServicer):
                 status.curves.CopyFrom(await asyncio.to_thread(curves_to, curves))
         return signed_status(status, board.key, nonce) if nonce and board.key else status
 
-    @unary
-    async def SetQuorum(self, request: pb.SetQuorumRequest) -> pb.SetQuorumResponse:
-        """Sets the minimum quorum."""
-        return await self._do_once(operators.set_quorum, request)
-
-    @unary
-    async def DrainLearner(self, request: pb.DrainLearnerRequest) -> pb.DrainLearnerResponse:
-        """Asks a learner to finish its step and leave."""
-        return await self._do_once(operators.drain_learner, request)
+    SetQuorum = _once(operators.set_quorum)
+    DrainLearner = _once(operators.drain_learner)
+    RollBackFragment = _once(operators.roll_back)
 
     @unary
     async def TakeSnapshot(self, request: pb.TakeSnapshotRequest) -> pb.TakeSnapshotResponse:
@@ -93,13 +97,6 @@ class AdminService(rpc.AdminServiceServicer):
         engine = self._board.require_leading().engine
         name = await engine.snapshots.take(check_id(request.request_id, "request_id"))
         return pb.TakeSnapshotResponse(snapshot_id=str(name))
-
-    @unary
-    async def RollBackFragment(
-        self, request: pb.RollBackFragmentRequest
-    ) -> pb.RollBackFragmentResponse:
-        """Rolls one fragment back to its previous version."""
-        return await self._do_once(operators.roll_back, request)
 
     @unary
     async def Promote(self, request: pb.PromoteRequest) -> pb.PromoteResponse:
@@ -118,12 +115,6 @@ class AdminService(rpc.AdminServiceServicer):
         if engine.closed:  # A follower may own the store by now.
             raise engine.close_error
         return await engine.curves.record(request)
-
-    async def _do_once[R: Command, M: Message](
-        self, command: Callable[[Engine, R], Coroutine[Any, Any, M]], request: R
-    ) -> M:
-        leading = self._board.require_leading()
-        return await leading.once.do(partial(command, leading.engine), request)
 
     async def _listing(self, engine: Engine, *, is_full: bool) -> pb.GetRunResponse:
         """Returns the lists of tensors. The usual one is kept, because every leader probe asks."""

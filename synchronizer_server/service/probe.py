@@ -4,6 +4,7 @@ import os
 import time
 from collections import Counter
 from collections.abc import AsyncIterator, Callable
+from dataclasses import dataclass
 from functools import cached_property
 from typing import Final
 
@@ -30,60 +31,25 @@ Excess is refused rather than delayed, because a delay would look like a slow li
 """
 
 
-class ProbeBudget:
-    """Counts the bytes of probes, per peer and in total.
-
-    Args:
-        clock: monotonic seconds.
-    """
-
-    def __init__(self, refusals: Refusals, clock: Callable[[], float]) -> None:
-        self._refusals = refusals
-        self._clock = clock
-        self._spent: Counter[str] = Counter()
-        self._window_ends = clock()
-
-    def spend(self, peer: str, num_bytes: int) -> None:
-        """Charges bytes to a peer.
-
-        Raises:
-            DilocoError: OUT_OF_MEMORY_BUDGET if the peer's budget or the total one is used up.
-        """
-        now = self._clock()
-        if now >= self._window_ends:
-            self._spent.clear()
-            self._window_ends = now + WINDOW_S
-        if num_bytes > min(PEER_BYTES - self._spent[peer], TOTAL_BYTES - self._spent.total()):
-            error = DilocoError(
-                Reason.OUT_OF_MEMORY_BUDGET,
-                f"probes have used their share of the link; try again in {WINDOW_S:g} s",
-            )
-            self._refusals.refused("Probe", error, peer)
-            raise error
-        self._spent[peer] += num_bytes
-
-
+@dataclass(eq=False)
 class ProbeService(rpc.ProbeServiceServicer):
     """Serves probes, under limits that are separate from those of pushes and watches.
 
-    Args:
+    Attributes:
         identify: identifies the caller. In plaintext, each host counts as one peer.
         clock: monotonic seconds.
         is_shard: whether this process is a shard.
     """
 
-    def __init__(
-        self,
-        identify: Identify,
-        refusals: Refusals,
-        clock: Callable[[], float] = time.monotonic,
-        *,
-        is_shard: bool = False,
-    ) -> None:
-        self._identify = identify
-        self._is_shard = is_shard
-        self._streams = StreamLimits(refusals)
-        self._budget = ProbeBudget(refusals, clock)
+    identify: Identify
+    refusals: Refusals
+    clock: Callable[[], float] = time.monotonic
+    is_shard: bool = False
+
+    def __post_init__(self) -> None:
+        self._streams = StreamLimits(self.refusals)
+        self._spent: Counter[str] = Counter()
+        self._window_ends = self.clock()
 
     async def Probe(
         self, request_iterator: AsyncIterator[pb.ProbeRequest], context: Context
@@ -91,7 +57,7 @@ class ProbeService(rpc.ProbeServiceServicer):
         """Answers each request with a pong or with padding."""
         streams = self._streams
         try:
-            caller = str(self._identify(context) or "")
+            caller = str(self.identify(context) or "")
             peer = caller or context.peer().rpartition(":")[0]
             with (
                 streams.hold("probe", peer, PEER_STREAMS),
@@ -114,13 +80,25 @@ class ProbeService(rpc.ProbeServiceServicer):
             raise DilocoError(
                 Reason.OVERSIZED, f"{wanted} bytes were requested; the limit is {CHUNK_BYTES}"
             )
-        self._budget.spend(peer, wanted + request.ByteSize())
+        self._spend(peer, wanted + request.ByteSize())
         return pb.ProbeResponse(padding=self._padding[:wanted])
+
+    def _spend(self, peer: str, num_bytes: int) -> None:
+        """Charges bytes to a peer. Raises OUT_OF_MEMORY_BUDGET beyond its budget or the total."""
+        if (now := self.clock()) >= self._window_ends:
+            self._spent.clear()
+            self._window_ends = now + WINDOW_S
+        if num_bytes > min(PEER_BYTES - self._spent[peer], TOTAL_BYTES - self._spent.total()):
+            why = f"probes have used their share of the link; try again in {WINDOW_S:g} s"
+            raise self.refusals.refused(
+                "Probe", DilocoError(Reason.OUT_OF_MEMORY_BUDGET, why), peer
+            )
+        self._spent[peer] += num_bytes
 
     def _pong(self, caller: str) -> pb.ProbeResponse:
         return pb.ProbeResponse(
             unix_seconds=wall(),
             release=version(),
             caller=caller,
-            is_shard=self._is_shard,
+            is_shard=self.is_shard,
         )

@@ -12,7 +12,11 @@ from synchronizer_server.core import events as ev
 from synchronizer_server.core.roster import LearnerState
 from synchronizer_server.leader.engine import Engine
 from synchronizer_server.leader.streams import ReportStream
-from synchronizer_server.rpc.convert import MAX_FRAGMENTS, loss_from, one_line, places_from
+from synchronizer_server.rpc.convert import (
+    known_steps_from,
+    one_line,
+    places_from,
+)
 
 
 async def report(
@@ -51,81 +55,79 @@ async def _read(
         async for request in requests:
             if stream.closed:
                 return
-            if request.HasField("warning"):
-                reason = reason_of(request.warning.reason)
-                engine.health.on_warning(stream.learner_id, reason, request.warning.message)
-                continue
-            event = _event(stream, request)
-            engine.handle(event)
-            if engine.tape is not None and isinstance(event, ev.StepReported):
-                engine.tape.reported(stream.learner_id, stream.incarnation, request.inner_step)
-            for message in (request.inner_step, request.heartbeat):
-                engine.snapshots.on_clock(stream.learner_id, stream.incarnation, message.clock)
-            if isinstance(event, ev.StepReported):
-                step = request.inner_step
-                if step.HasField("loss"):
-                    engine.curves.on_loss(stream.learner_id, step.loss)
-                engine.curves.chronicler.on_step(event)
-                engine.fine_tuning.observe(is_claimed=step.is_fine_tuning)
-                engine.rounds.flattening.on_step(uses_muon=step.signals.uses_muon)
-                engine.health.on_step(event, step.signals if step.HasField("signals") else None)
-                if step.HasField("loaders"):
-                    engine.positions.keep(stream.learner_id, step.loaders)
-            elif isinstance(event, ev.Heard):
-                beat = request.heartbeat
-                idle_s = beat.idle_seconds if beat.HasField("idle_seconds") else math.inf
-                engine.health.on_heartbeat(event, idle_s, is_paused=beat.paused)
+            _take(engine, stream.learner_id, stream.incarnation, request)
     except Exception as error:
         stream.close(error)
     else:
         stream.close()
 
 
-def _event(stream: ReportStream, request: pb.ReportRequest) -> ev.Event:
-    learner_id = stream.learner_id
-    incarnation = stream.incarnation
+def _take(
+    engine: Engine, learner_id: str, incarnation: Incarnation, request: pb.ReportRequest
+) -> None:
     match request.WhichOneof("kind"):
         case "inner_step":
-            return _step(learner_id, incarnation, request.inner_step)
+            _take_step(engine, learner_id, incarnation, request.inner_step)
         case "heartbeat":
-            return ev.Heard(learner_id=learner_id, incarnation=incarnation)
+            beat = request.heartbeat
+            engine.handle(heard := ev.Heard(learner_id=learner_id, incarnation=incarnation))
+            engine.snapshots.on_clock(learner_id, incarnation, beat.clock)
+            idle_s = beat.idle_seconds if beat.HasField("idle_seconds") else math.inf
+            engine.health.on_heartbeat(heard, idle_s, is_paused=beat.paused)
+        case "warning":
+            engine.health.on_warning(learner_id, request.warning)
         case "pull_declined":
-            return ev.PullDeclined(
-                learner_id=learner_id,
-                incarnation=incarnation,
-                global_step=request.pull_declined.global_step,
-                reason=reason_of(request.pull_declined.reason),
+            engine.handle(
+                ev.PullDeclined(
+                    learner_id=learner_id,
+                    incarnation=incarnation,
+                    global_step=request.pull_declined.global_step,
+                    reason=reason_of(request.pull_declined.reason),
+                )
             )
         case "push_preparing":
             push = request.push_preparing
-            return ev.PushPreparing(
-                key=ev.PushKey(learner_id, incarnation, push.global_step, push.fragment)
-            )
+            key = ev.PushKey(learner_id, incarnation, push.global_step, push.fragment)
+            engine.handle(ev.PushPreparing(key=key))
         case "part_missing":
             notice = request.part_missing
-            return ev.SnapshotRecorded(
-                learner_id=learner_id,
-                incarnation=incarnation,
-                global_step=notice.global_step,
-                missing=one_line(notice.reason) or "it has no checkpoint and gave no reason",
+            engine.handle(
+                ev.SnapshotRecorded(
+                    learner_id=learner_id,
+                    incarnation=incarnation,
+                    global_step=notice.global_step,
+                    missing=one_line(notice.reason) or "it has no checkpoint and gave no reason",
+                )
             )
         case _:
             raise malformed("unknown kind of report message")
 
 
-def _step(learner_id: str, incarnation: Incarnation, step: pb.InnerStep) -> ev.StepReported:
-    if len(step.clock.known_global_steps) > MAX_FRAGMENTS:
-        raise malformed(f"too many fragment versions: {len(step.clock.known_global_steps)}")
-    return ev.StepReported(
+def _take_step(
+    engine: Engine, learner_id: str, incarnation: Incarnation, step: pb.InnerStep
+) -> None:
+    event = ev.StepReported(
         learner_id=learner_id,
         incarnation=incarnation,
         local_step=check_count(step.clock.own_step, "a local step"),
         num_steps=step.num_steps,
         num_tokens=check_count(step.num_tokens, "a number of tokens"),
-        known_global_steps=tuple(step.clock.known_global_steps),
-        loss=loss_from(step),
+        known_global_steps=known_steps_from(step.clock),
+        loss=step.loss if step.HasField("loss") and math.isfinite(step.loss) else None,
         data_lease_id=check_count(step.data_lease_id, "a data lease"),
         data_position=check_count(step.data_position, "a data position"),
         data_places=places_from(step),
         step_s=step.step_seconds,
     )
+    engine.handle(event)
+    if engine.tape is not None:
+        engine.tape.reported(learner_id, incarnation, step)
+    engine.snapshots.on_clock(learner_id, incarnation, step.clock)
+    if step.HasField("loss"):
+        engine.curves.on_loss(learner_id, step.loss)
+    engine.curves.chronicler.on_step(event)
+    engine.fine_tuning.observe(is_claimed=step.is_fine_tuning)
+    engine.rounds.flattening.on_step(uses_muon=step.signals.uses_muon)
+    engine.health.on_step(event, step.signals if step.HasField("signals") else None)
+    if step.HasField("loaders"):
+        engine.positions.keep(learner_id, step.loaders)

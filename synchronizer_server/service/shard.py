@@ -13,8 +13,13 @@ from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1 import shard_pb2, shard_pb2_grpc
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import synchronizer_pb2_grpc as rpc
+from synchronizer_server.fragments.arrivals import Inbox
 from synchronizer_server.fragments.fetches import messages_of
-from synchronizer_server.fragments.staging import most_pushes, read_header, stream_kind
+from synchronizer_server.fragments.staging import (
+    PAYLOAD_KINDS,
+    hold_stream,
+    read_header,
+)
 from synchronizer_server.fragments.updates import Update
 from synchronizer_server.rpc.answers import Context, refuse, streaming, unary
 from synchronizer_server.rpc.convert import check_id
@@ -22,7 +27,6 @@ from synchronizer_server.rpc.lanes import Lanes
 from synchronizer_server.rpc.limits import MAX_STRIPES, StreamLimits
 from synchronizer_server.rpc.refusals import Refusals
 from synchronizer_server.rpc.stripes import OFFER, StripedWatches
-from synchronizer_server.shards.inbox import Inbox
 from synchronizer_server.shards.ranges import Ranges
 from synchronizer_server.shards.session import Shard, not_connected
 from synchronizer_server.shards.transfer import Incoming, receive_files
@@ -164,16 +168,12 @@ class RangeService(rpc.SynchronizerServiceServicer):
     async def Push(self, requests: AsyncIterator[pb.PushRequest]) -> pb.PushResponse:
         """Receives the range of a push."""
         key, header = await read_header(self._limits, requests)
-        if header.kind not in (pb.PUSH_KIND_RANGE, pb.PUSH_KIND_PART, pb.PUSH_KIND_STRIPE):
+        if header.kind not in PAYLOAD_KINDS:
             raise _not_leading()
         inbox = await self._holder.inbox_of(header.shard)
-        if header.kind == pb.PUSH_KIND_STRIPE:
-            with self._limits.hold("stripe", key.learner_id, MAX_STRIPES):
-                return await inbox.push(key, header, requests)
-        most = most_pushes(inbox.settings.overlap)
-        with self._limits.hold(stream_kind(header), key.learner_id, most):
+        with hold_stream(self._limits, header, inbox.settings.overlap):
             response = await inbox.push(key, header, requests)
-        if response.outcome == pb.PUSH_OUTCOME_ACCEPTED:
+        if response.outcome == pb.PUSH_OUTCOME_ACCEPTED and header.kind != pb.PUSH_KIND_STRIPE:
             self._holder.totals.bytes_up += header.encoding.payload_bytes
         return response
 

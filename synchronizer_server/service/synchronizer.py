@@ -12,26 +12,23 @@ from decoupled_diloco.layout import MAX_SHARDS
 from decoupled_diloco.rpc.channel import parse_address
 from decoupled_diloco.rpc.wire import (
     incarnation_from,
-    malformed,
 )
 from decoupled_diloco.security.identity import check_site, relay_id
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import synchronizer_pb2_grpc as rpc
 from synchronizer_server.fragments.staging import (
-    most_pushes,
+    PAYLOAD_KINDS,
+    hold_stream,
     read_header,
-    stream_kind,
 )
 from synchronizer_server.leader import watching
 from synchronizer_server.leader.data_leases import lease_data
 from synchronizer_server.leader.engine import Engine
 from synchronizer_server.leader.pushes import handle_push
-from synchronizer_server.leader.recovery_streams import serve_donor, serve_recipient
 from synchronizer_server.leader.sites.routing import RelayLink
 from synchronizer_server.rpc.answers import Context, Rpc, streaming, unary
-from synchronizer_server.rpc.convert import MAX_FRAGMENTS, check_id
+from synchronizer_server.rpc.convert import check_id, known_steps_from
 from synchronizer_server.rpc.limits import MAX_STRIPES
-from synchronizer_server.service.buffers import fetch_buffers, offer_buffers
 from synchronizer_server.service.report import report
 from synchronizer_server.service.switchboard import Switchboard
 from synchronizer_server.shards.session import BEATS_PER_TIMEOUT
@@ -49,18 +46,16 @@ async def push(engine: Engine, requests: AsyncIterator[pb.PushRequest]) -> pb.Pu
     """
     key, header = await read_header(engine.limits, requests)
     settings = engine.settings
-    most = most_pushes(settings.overlap)
-    if header.kind in (pb.PUSH_KIND_RANGE, pb.PUSH_KIND_PART):
+    # The learner of a header is checked by the core, which answers instead of raising.
+    if header.kind in PAYLOAD_KINDS:
         engine.require_sender(key.learner_id, key.incarnation)
-        engine.sites.release(key)  # The learner is bypassing its relay, if it has one.
-        with engine.limits.hold(stream_kind(header), key.learner_id, most):
-            return await engine.fragments.push_range(key, header, requests)
-    if header.kind == pb.PUSH_KIND_STRIPE:
-        with engine.limits.hold("stripe", key.learner_id, MAX_STRIPES):
-            engine.require_sender(key.learner_id, key.incarnation)
+    with hold_stream(engine.limits, header, settings.overlap):
+        if header.kind not in PAYLOAD_KINDS:
+            return await handle_push(engine, key, header, requests)
+        if header.kind == pb.PUSH_KIND_STRIPE:
             return await engine.striped_pushes.add(key, header, requests, settings.push_timeout_s)
-    with engine.limits.hold("push", key.learner_id, most):
-        return await handle_push(engine, key, header, requests)
+        engine.sites.release(key)  # The learner is bypassing its relay, if it has one.
+        return await engine.fragments.push_range(key, header, requests)
 
 
 async def recover(
@@ -74,9 +69,9 @@ async def recover(
     """
     hello = (await engine.limits.opening("recover", requests, "a recovery")).hello
     check_id(hello.learner_id, "learner_id")
-    engine.require_current(hello.learner_id, incarnation_from(hello.incarnation))
-    if len(hello.clock.known_global_steps) > MAX_FRAGMENTS:
-        raise malformed(f"too many fragment versions: {len(hello.clock.known_global_steps)}")
+    incarnation = incarnation_from(hello.incarnation)
+    engine.require_current(hello.learner_id, incarnation)
+    known_steps_from(hello.clock)
     if hello.HasField("window"):
         window = engine.lanes.serve(hello, requests, engine.settings.push_timeout_s)
         async with aclosing(window) as messages:
@@ -90,12 +85,11 @@ async def recover(
         return
     if hello.donor:
         if engine.tape is not None:
-            incarnation = incarnation_from(hello.incarnation)
             engine.tape.on_trace(hello.learner_id, incarnation, hello.trace)
         with engine.striped_donations.receiving(hello, requests) as merged:
-            await serve_donor(engine, hello, merged)
+            await engine.recoveries.serve_donor(hello, merged)
         return
-    state = serve_recipient(engine, hello)
+    state = engine.recoveries.serve_recipient(hello)
     main = engine.striped_watches.spread(hello.learner_id, hello, pb.RecoverResponse, state)
     async for message in main:
         yield message
@@ -202,5 +196,5 @@ class SynchronizerService(rpc.SynchronizerServiceServicer):
     GetSeedProgress = _on_engine(unary, watching.get_seed_progress)
     Recover = _on_engine(streaming, recover)
     LeaseData = _on_engine(unary, lease_data)
-    OfferBuffers = _on_engine(unary, offer_buffers)
-    FetchBuffers = _on_engine(streaming, fetch_buffers)
+    OfferBuffers = _on_engine(unary, lambda engine, requests: engine.buffers.offer(requests))
+    FetchBuffers = _on_engine(streaming, lambda engine, request: engine.buffers.fetch(request))

@@ -70,12 +70,12 @@ class Obeying(ABC):
         task.add_done_callback(finished)
         return task
 
-    def _answer(self, number: int, work: Awaitable[pb.ControlResponse]) -> None:
+    def _answer(self, number: int, work: Awaitable[pb.ControlResponse | None]) -> None:
         result = asyncio.ensure_future(work)
 
         async def answer() -> None:
             try:
-                response = await result
+                response = await result or pb.ControlResponse()
             except DilocoError as error:
                 response = self._failure(error)
             response.number = number

@@ -9,6 +9,7 @@ here is durable: any failure ends the group, and the leader collects the round a
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, aclosing
+from dataclasses import dataclass
 from functools import partial
 from typing import Final, NamedTuple
 
@@ -43,24 +44,21 @@ class _Share(NamedTuple):
     vector: Floats
 
 
+@dataclass(eq=False)
 class MatrixExchange:
     """One shard's side of the exchange, during one connection to a leader.
 
-    Args:
+    Attributes:
         hello: names this shard and the others.
         workers: run blocking work. Transfers do not wait behind the work on matrices.
         read: calls Read of the shard at an address.
     """
 
-    def __init__(
-        self,
-        hello: pb.ShardHello,
-        workers: Workers,
-        read: Callable[[str, pb.ReadRequest], Responses],
-    ) -> None:
-        self._hello = hello
-        self._workers = workers
-        self._read = read
+    hello: pb.ShardHello
+    workers: Workers
+    read: Callable[[str, pb.ReadRequest], Responses]
+
+    def __post_init__(self) -> None:
         # By global step and first element in band order. No shard both lends and returns a part.
         self._offers: dict[tuple[int, int], Floats] = {}
         self._changed = asyncio.Event()
@@ -84,16 +82,22 @@ class MatrixExchange:
         Raises:
             DilocoError: UNAVAILABLE if another shard cannot be read; MALFORMED.
         """
-        if len(self._hello.addresses) != self._hello.num_shards:
+        if len(self.hello.addresses) != self.hello.num_shards:
             raise malformed("the leader did not name the other shards; upgrade it")
         clock = asyncio.get_running_loop().time
         began = clock()
-        own = next(x for x in ranges if x.shard == self._hello.shard)
+        own = next(x for x in ranges if x.shard == self.hello.shard)
         share = _Share(global_step, ranges, own, vector)
         worker_of = choose_workers(work.matrices, work.band_side, ranges)
-        whole, to_gather, to_lend = _sort_bands(worker_of, own)
+        num_held = {band: band.part_in(own).num_elements for band in worker_of}
+        to_change = [band for band, worker in worker_of.items() if worker == own.shard]
+        to_gather = [band for band in to_change if num_held[band] < band.num_elements]
+        to_lend = [
+            band for band, worker in worker_of.items() if worker != own.shard and num_held[band]
+        ]
         for band in to_lend:
             await self._lend(share, band)
+        whole = (band for band in to_change if num_held[band] == band.num_elements)
         views = [band.view(vector, own.start) for band in whole]
         try:
             # Bands travel while others are changed, because the threads would otherwise be idle.
@@ -123,7 +127,7 @@ class MatrixExchange:
                 )
             return ""
 
-        hello = self._hello
+        hello = self.hello
         others = (x for x in range(len(hello.addresses)) if x != hello.shard)
         return next(filter(None, await asyncio.gather(*map(reach, others))), "")
 
@@ -141,7 +145,7 @@ class MatrixExchange:
         """Offers this shard's part of a band to the shard that works on it."""
         part = band.part_in(share.own)
         values = np.empty(part.num_elements, np.float32)
-        await self._workers.reads.submit(partial(band.read, share.own, share.vector, values))
+        await self.workers.reads.submit(partial(band.read, share.own, share.vector, values))
         self._offer(share.global_step, part, values)
 
     async def _gather(self, share: _Share, band: Band) -> Floats:
@@ -149,14 +153,14 @@ class MatrixExchange:
         values = np.empty((band.rows, band.columns), np.float32)
         for part, into in _parts(band, share.ranges, values):
             if part.shard == share.own.shard:
-                await self._workers.reads.submit(partial(band.read, share.own, share.vector, into))
+                await self.workers.reads.submit(partial(band.read, share.own, share.vector, into))
             else:
                 fetched = await self._fetch(share.global_step, part)
-                await self._workers.reads.submit(partial(np.copyto, into, fetched))
+                await self.workers.reads.submit(partial(np.copyto, into, fetched))
         return values
 
     async def _change(self, work: MatrixWork, bands: Sequence[Floats]) -> None:
-        await self._workers.tensors.submit(partial(work.change, bands))
+        await self.workers.tensors.submit(partial(work.change, bands))
 
     async def _change_and_scatter(
         self, work: MatrixWork, share: _Share, band: Band, values: Floats
@@ -165,7 +169,7 @@ class MatrixExchange:
         await self._change(work, [values])
         for part, new in _parts(band, share.ranges, values):
             if part.shard == share.own.shard:
-                await self._workers.reads.submit(partial(band.write, share.own, share.vector, new))
+                await self.workers.reads.submit(partial(band.write, share.own, share.vector, new))
             else:
                 self._offer(share.global_step, part, new)
 
@@ -173,21 +177,21 @@ class MatrixExchange:
         """Reads the new values of a part that was lent to the shard ``worker``."""
         part = band.part_in(share.own)._replace(shard=worker)
         values = await self._fetch(share.global_step, part)
-        await self._workers.reads.submit(partial(band.write, share.own, share.vector, values))
+        await self.workers.reads.submit(partial(band.write, share.own, share.vector, values))
 
     def _offer(self, global_step: int, part: Range, values: Floats) -> None:
         self._offers[global_step, part.start] = values
         self._changed.set()
 
     async def _fetch(self, global_step: int, part: Range) -> Floats:
-        hello = self._hello
+        hello = self.hello
         num_bytes = 4 * part.num_elements
         wanted = pb.GradientPart(group_id=hello.group_id, global_step=global_step, start=part.start)
         wanted.is_probe = not num_bytes
         request = pb.ReadRequest(run_id=hello.run_id, shard=part.shard, gradient=wanted)
         address = hello.addresses[part.shard]
         try:
-            async with aclosing(self._read(address, request)) as responses:
+            async with aclosing(self.read(address, request)) as responses:
                 header = await anext(responses, pb.ReadResponse())
                 if not header.HasField("file"):
                     raise malformed("its answer has no header")
@@ -209,7 +213,7 @@ class MatrixExchange:
         key = wanted.global_step, wanted.start
         while True:
             # A round that is collected again keeps its global step, but may have other pushes.
-            if self._is_closed or wanted.group_id != self._hello.group_id:
+            if self._is_closed or wanted.group_id != self.hello.group_id:
                 raise DilocoError(Reason.UNAVAILABLE, "its connection to the leader has ended")
             if key in self._offers or wanted.is_probe:
                 break
@@ -220,29 +224,10 @@ class MatrixExchange:
         if wanted.is_probe:  # If it waited for a busy worker, the caller would give this shard up.
             digest = hash_payload()
         else:
-            digest = await self._workers.reads.submit(hash_payload)
+            digest = await self.workers.reads.submit(hash_payload)
         yield pb.ReadResponse(file=pb.RangeFile(num_bytes=len(payload), digest=digest))
         for message in raw_messages(pb.ReadResponse, payload):
             yield message
-
-
-def _sort_bands(
-    worker_of: dict[Band, int], own: Range
-) -> tuple[list[Band], list[Band], list[Band]]:
-    """Returns the bands that a shard changes in place, gathers first, and lends a part of."""
-    whole = []
-    to_gather = []
-    to_lend = []
-    for band, worker in worker_of.items():
-        num_held = band.part_in(own).num_elements
-        is_worker = worker == own.shard
-        if is_worker and num_held == band.num_elements:
-            whole.append(band)
-        elif is_worker:
-            to_gather.append(band)
-        elif num_held:
-            to_lend.append(band)
-    return whole, to_gather, to_lend
 
 
 def _parts(band: Band, ranges: Sequence[Range], values: Floats) -> Iterator[tuple[Range, Floats]]:

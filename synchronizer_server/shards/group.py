@@ -34,7 +34,7 @@ from decoupled_diloco.v1 import types_pb2
 from decoupled_diloco.v1.admin_pb2 import ShardStatus
 from decoupled_diloco.values.urls import Url
 from decoupled_diloco.values.versions import Version, digest_of_slabs
-from synchronizer_server.fragments.kept import FragmentVersion
+from synchronizer_server.fragments.updates import FragmentVersion
 from synchronizer_server.runner import Runner
 from synchronizer_server.shards.announcing import RangedPush
 from synchronizer_server.shards.description import describe_run
@@ -67,16 +67,13 @@ _REMEDY: Final = (
     "gone, restore a snapshot or promote a standby"
 )
 
-# Applies the ``durability`` setting to a synchronizer with shards.
-#
-# With ``disk``, every file is synced as it is written. Otherwise the record and the shards' log
-# entries are synced together, every few rounds. Shards remove old files only then, so a power cut
-# always leaves a recent record whose versions all of them hold.
-
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DeferredSync:
-    """A durability other than ``disk``.
+    """A durability other than ``disk``, with which every file would be synced as it is written.
+
+    The record and the shards' log entries are synced together, every few rounds. Shards remove old
+    files only then, so a power cut always leaves a recent record whose versions all of them hold.
 
     Attributes:
         needs_standby: whether a round is synced unless a standby has acknowledged it.
@@ -87,44 +84,33 @@ class DeferredSync:
     sync_record: Callable[[], Awaitable[None]]
 
 
+@dataclass(eq=False)
 class Shards:
     """The shards of one synchronizer process.
 
-    Args:
+    Attributes:
         addresses: ``host:port`` of each shard.
         process_id: random id of this process.
         store_id: the id of this process's store, from its `StoreIdentity`.
         deferred: when rounds are synced to disk; None for before each is published.
         snapshots: the folder or URL of the snapshots; None if the run can take none.
-
-    Attributes:
         views: the state of each shard, for the status.
         lateness: times the commands of the current connection; None without one.
     """
 
-    def __init__(
-        self,
-        addresses: Sequence[str],
-        settings: RunSettings,
-        process_id: str,
-        security: Security,
-        opener: ChannelOpener,
-        *,
-        store_id: str = "",
-        deferred: DeferredSync | None = None,
-        snapshots: Path | Url | None = None,
-    ) -> None:
-        self.snapshots = snapshots
-        self._deferred = deferred
-        self.addresses = tuple(addresses)
-        self.views = [ShardView(*item) for item in enumerate(addresses)]
+    addresses: Sequence[str]
+    settings: RunSettings
+    process_id: str
+    security: Security
+    opener: ChannelOpener
+    store_id: str = ""
+    deferred: DeferredSync | None = None
+    snapshots: Path | Url | None = None
+
+    def __post_init__(self) -> None:
+        self.views = [ShardView(*item) for item in enumerate(self.addresses)]
         self.lateness: Lateness | None = None
-        self._run_id = settings.run_id
-        self._process_id = process_id
-        self._store_id = store_id
-        self._timeout_s = _TIMEOUT_SHARE * settings.lease_timeout_s
-        self._security = security
-        self._opener = opener
+        self._timeout_s = _TIMEOUT_SHARE * self.settings.lease_timeout_s
         self._num_groups = 0
 
     def __len__(self) -> int:
@@ -154,7 +140,7 @@ class Shards:
         """
         links = [ShardLink(x, self._dial, self._timeout_s) for x in self.views]
         self.lateness = Lateness(self.views, self._timeout_s)
-        group = Group(links, self._run_id, self._deferred, self.lateness)
+        group = Group(links, self.settings.run_id, self.deferred, self.lateness)
         tasks = [asyncio.ensure_future(group.serve(link)) for link in group.links]
         try:
             await self._greet(group)
@@ -170,37 +156,31 @@ class Shards:
                 await link.close_channels()
 
     def _dial(self, address: str, purpose: str) -> grpc.aio.Channel:
-        return self._opener(
-            address, purpose, self._security, receive_bytes=MAX_LISTING_MESSAGE_BYTES
-        )
+        return self.opener(address, purpose, self.security, receive_bytes=MAX_LISTING_MESSAGE_BYTES)
 
     async def _greet(self, group: Group) -> None:
         self._num_groups += 1
-        hellos = [
-            pb.ShardHello(
-                run_id=self._run_id,
-                process_id=self._process_id,
-                shard=number,
-                num_shards=len(self),
-                timeout_seconds=self._timeout_s,
-                store_id=self._store_id,
-                group_id=f"{self._process_id}/{self._num_groups}",
-                addresses=self.addresses,
-            )
-            for number in range(len(self))
-        ]
-        pairs = zip(group.links, hellos, strict=True)
-        results = [link.ask(pb.ControlRequest(hello=hello)) for link, hello in pairs]
+        hello = partial(
+            pb.ShardHello,
+            run_id=self.settings.run_id,
+            process_id=self.process_id,
+            num_shards=len(self),
+            timeout_seconds=self._timeout_s,
+            store_id=self.store_id,
+            group_id=f"{self.process_id}/{self._num_groups}",
+            addresses=self.addresses,
+        )
+        results = [x.ask(pb.ControlRequest(hello=hello(shard=x.view.number))) for x in group.links]
         await asyncio.wait(results)
         group.has_rounds = any(x.result().info.has_rounds for x in results)
         for view, result in zip(self.views, results, strict=True):
             info = result.result().info
-            if info.has_rounds and info.store_id not in ("", self._store_id):
+            if info.has_rounds and info.store_id not in ("", self.store_id):
                 group.foreign.append(view)
             if not result.result().reason:
                 continue
             assert view.error is not None, "its stream has ended"
-            examiner = Examiner(parse_address(view.address), self._security)
+            examiner = Examiner(parse_address(view.address), self.security)
             raise view.blame(await examiner.explain(view.error))
         await asyncio.gather(*(link.check_release() for link in group.links))
         group.begin()
@@ -297,10 +277,8 @@ class Group:
         )
         runs[-1].term = term
         runs[-1].defers_sync = self._deferred is not None
-        for link in self.links:
-            link.view.num_parameters = Share(link.view.number, len(self.links)).num_parameters(
-                layout
-            )
+        for shard, link in enumerate(self.links):
+            link.view.num_parameters = Share(shard, len(self.links)).num_parameters(layout)
             for message in runs:
                 link.send(pb.ControlRequest(run=message))
 

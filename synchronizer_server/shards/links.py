@@ -2,10 +2,9 @@
 
 import asyncio
 import itertools
-from collections.abc import AsyncGenerator, Callable
-from contextlib import closing
+from collections.abc import AsyncGenerator, AsyncIterable, Callable
 from dataclasses import dataclass, field
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Final
 
 import grpc.aio
@@ -68,38 +67,36 @@ class ShardView:
         return DilocoError(error.reason, message, shard=self.number)
 
 
-class SilenceTimer:
-    """Expires a deadline after a silence, not counting any time that this process was stalled.
+async def listen[T](messages: AsyncIterable[T], limit_s: float, take: Callable[[T], None]) -> None:
+    """Passes on messages until they end. Raises TimeoutError after a silence of ``limit_s``.
 
-    After such a stall, a shard's heartbeats are waiting unread, and the shard is not to blame.
+    Any time that this process was stalled does not count. After such a stall, a shard's heartbeats
+    are waiting unread, and the shard is not to blame.
     """
+    loop = asyncio.get_running_loop()
+    ends_at = loop.time() + limit_s
+    timer: asyncio.TimerHandle
 
-    def __init__(self, limit_s: float, deadline: asyncio.Timeout) -> None:
-        self._loop = asyncio.get_running_loop()
-        self._limit_s = limit_s
-        self._deadline = deadline
-        self.restart()
-        self._schedule()
+    def schedule() -> asyncio.TimerHandle:
+        due = min(loop.time() + limit_s / BEATS_PER_TIMEOUT, ends_at)
+        return loop.call_at(due, check, due)
 
-    def restart(self) -> None:
-        """Records that the peer was heard."""
-        self._ends_at = self._loop.time() + self._limit_s
-
-    def close(self) -> None:
-        """Stops the timer."""
-        self._timer.cancel()
-
-    def _schedule(self) -> None:
-        due = min(self._loop.time() + self._limit_s / BEATS_PER_TIMEOUT, self._ends_at)
-        self._timer = self._loop.call_at(due, self._check, due)
-
-    def _check(self, due: float) -> None:
-        now = self._loop.time()
-        if due >= self._ends_at:
-            self._deadline.reschedule(now)
+    def check(due: float) -> None:
+        nonlocal ends_at, timer
+        if due >= ends_at:
+            deadline.reschedule(loop.time())
         else:
-            self._ends_at = now + min(self._ends_at - due, self._limit_s)
-            self._schedule()
+            ends_at = loop.time() + min(ends_at - due, limit_s)
+            timer = schedule()
+
+    async with asyncio.timeout(None) as deadline:
+        timer = schedule()
+        try:
+            async for message in messages:
+                take(message)
+                ends_at = loop.time() + limit_s
+        finally:
+            timer.cancel()
 
 
 class Commands:
@@ -217,15 +214,10 @@ class ShardLink(Commands):
             async with asyncio.timeout(limit_s):
                 await call.wait_for_connection()
             limit_s = self._timeout_s
-            async with asyncio.timeout(None) as deadline:
-                with closing(SilenceTimer(limit_s, deadline)) as silence:
-                    while True:
-                        self._take(await anext(responses), on_message)
-                        silence.restart()
+            await listen(responses, limit_s, partial(self._take, on_message=on_message))
+            return DilocoError(Reason.UNAVAILABLE, "it ended the control stream")
         except TimeoutError:
             return DilocoError(Reason.UNAVAILABLE, f"no answer for {limit_s:g} s")
-        except StopAsyncIteration:
-            return DilocoError(Reason.UNAVAILABLE, "it ended the control stream")
         except grpc.aio.AioRpcError as error:
             return error_from_rpc(error)
         finally:

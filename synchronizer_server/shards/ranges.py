@@ -20,9 +20,8 @@ from decoupled_diloco.storage.range_files import Position, RangeFile, Rebuilt, e
 from decoupled_diloco.v1.synchronizer_pb2 import RangeRequest
 from decoupled_diloco.values.versions import Version
 from synchronizer_server.fragments.fetches import updates_for
-from synchronizer_server.fragments.kept import KeptCopies
 from synchronizer_server.fragments.merger import Merged, shift_to
-from synchronizer_server.fragments.updates import Update, UpdateHistory, without_values
+from synchronizer_server.fragments.updates import KeptCopies, Update, UpdateHistory, without_values
 from synchronizer_server.runner import Runner
 from synchronizer_server.shards.store import ShardStore
 from synchronizer_server.shards.transfer import Incoming, Outgoing
@@ -47,7 +46,7 @@ class Workers:
         store: writes log entries, and loads versions.
         reads: prepares files for other processes, which must not delay a round.
         snapshots: writes and reads snapshots, which may wait for the network.
-        checks: runs work on whole states, which may take long; by default ``reads``.
+        long_reads: runs work on whole states, which no learner's fetch should wait behind.
         scratch: the folder of the copies that are kept for readers; None keeps them in memory.
     """
 
@@ -55,50 +54,37 @@ class Workers:
     store: Runner
     reads: Runner
     snapshots: Runner
-    checks: Runner | None = None
+    long_reads: Runner
     scratch: Path | None = None
 
-    @property
-    def long_reads(self) -> Runner:
-        """Runs work that no learner's fetch should wait behind."""
-        return self.checks or self.reads
 
-
+@dataclass(eq=False)
 class Ranges:
     """One shard's part of a run. It outlives the connections to the synchronizer.
 
     A version here is the whole fragment's version, as the synchronizer names it.
 
-    Args:
+    Attributes:
         share: the shard's number among all.
         store: its files.
         num_retained: earlier versions and updates that are kept per fragment.
-
-    Attributes:
         prepared: by fragment, a next version that is logged but not committed.
         kept: earlier versions for the readers of cuts.
     """
 
-    def __init__(
-        self,
-        layout: Layout,
-        share: Share,
-        store: ShardStore,
-        workers: Workers,
-        *,
-        num_retained: int,
-    ) -> None:
-        self.layout = layout
-        self.share = share
-        self.num_retained = num_retained
+    layout: Layout
+    share: Share
+    store: ShardStore
+    workers: Workers
+    num_retained: int
+
+    def __post_init__(self) -> None:
         self.prepared: dict[int, Merged] = {}
-        self._store = store
-        self._workers = workers
-        self._log = store.log
-        self._history = UpdateHistory(num_retained)
-        self.kept = KeptCopies(self._history, workers.scratch, workers.long_reads)
-        nothing = without_values(_NOT_LOADED)
-        self._history.start([_NOT_LOADED] * layout.num_fragments, [nothing] * layout.num_fragments)
+        self._log = self.store.log
+        self._history = UpdateHistory(self.num_retained)
+        self.kept = KeptCopies(self._history, self.workers.scratch, self.workers.long_reads)
+        count = self.layout.num_fragments
+        self._history.start([_NOT_LOADED] * count, [without_values(_NOT_LOADED)] * count)
 
     def num_elements(self, fragment: int) -> int:
         """Returns the length of its range of a fragment. Raises UNKNOWN_FRAGMENT if it has none."""
@@ -128,9 +114,9 @@ class Ranges:
     async def prepare(self, fragment: int, merged: Merged) -> None:
         """Logs a next version. It has no effect until `load` names it."""
         target = self._file(fragment, merged.update.result)
-        write = partial(self._store.append, target, merged.state, merged.entry)
+        write = partial(self.store.append, target, merged.state, merged.entry)
         self.prepared.pop(fragment, None)
-        await self._workers.store.submit(write)
+        await self.workers.store.submit(write)
         self.prepared[fragment] = merged
 
     async def load(self, fragment: int, version: Version, copy: Copy | None) -> FragmentState:
@@ -140,9 +126,7 @@ class Ranges:
             DilocoError: STORE_LOST or STORE_CORRUPT without ``copy``; any error of ``copy``.
         """
         self.num_elements(fragment)
-        merged = self.prepared.get(fragment)
-        target = self._file(fragment, version)
-        if merged is not None and Position.of(merged.update.result) == target.position:
+        if (merged := self._prepared_at(self._file(fragment, version))) is not None:
             self._make_current(version, merged.state, self.prepared.pop(fragment).update)
         if self.version(fragment) == version:
             return self.state(fragment)
@@ -151,7 +135,7 @@ class Ranges:
             rebuilt = await self._copy(fragment, version, copy, None)
         else:
             rebuilt = await self._rebuild(fragment, version, copy)
-        update = await self._workers.tensors.submit(partial(self._update_of, fragment, rebuilt))
+        update = await self.workers.tensors.submit(partial(self._update_of, fragment, rebuilt))
         self._make_current(version, rebuilt.state, update)
         return rebuilt.state
 
@@ -172,20 +156,16 @@ class Ranges:
                 log.prune(target, self.num_retained, log_limit, pin)
             log.checkpoint_if_due(log.hold(target), state, self.layout.num_fragments)
 
-        await self._workers.store.submit(commit)
-
-    def _held(self, fragment: int, *, before: Version) -> Rebuilt | None:
-        """Returns the current version, if there is one and it is older than ``before``."""
-        if not self.precedes(fragment, Position.of(before)):
-            return None
-        return Rebuilt(Position.of(self.version(fragment)), self.state(fragment))
+        await self.workers.store.submit(commit)
 
     async def _rebuild(self, fragment: int, version: Version, copy: Copy | None) -> Rebuilt:
         """Rebuilds a version from the cheapest source that is intact."""
         target = self._file(fragment, version)
-        held = self._held(fragment, before=version)
+        held = None
+        if self.precedes(fragment, target.position):
+            held = Rebuilt(Position.of(self.version(fragment)), self.state(fragment))
         try:
-            return await self._workers.store.submit(partial(self._log.rebuild, target, held))
+            return await self.workers.store.submit(partial(self._log.rebuild, target, held))
         except DilocoError as error:
             if copy is None or error.reason not in (Reason.STORE_LOST, Reason.STORE_CORRUPT):
                 raise
@@ -205,9 +185,9 @@ class Ranges:
         async with aclosing(copy(fragment, version, held)) as files:
             async for incoming in files:
                 reach(FaultPoint.MID_REPLICATE)
-                rebuilt = await self._workers.tensors.submit(partial(incoming.apply, rebuilt))
-                write = partial(self._store.write, incoming.file, incoming.content, rebuilt.base)
-                await self._workers.store.submit(write)
+                rebuilt = await self.workers.tensors.submit(partial(incoming.apply, rebuilt))
+                write = partial(self.store.write, incoming.file, incoming.content, rebuilt.base)
+                await self.workers.store.submit(write)
         if rebuilt is None or rebuilt.position != Position.of(version):
             raise DilocoError(Reason.TRUNCATED, f"version {version} did not arrive")
         return rebuilt
@@ -231,11 +211,12 @@ class Ranges:
     def _make_current(self, version: Version, state: FragmentState, update: Update) -> None:
         current = self.version(update.fragment)
         if update.base is not None and Position.of(update.base) == Position.of(current):
-            own = update.result.digest
-            update = replace(update, base=current, result=version, range_digest=own)
-            self._history.publish(update, state)
+            update = replace(
+                update, base=current, result=version, range_digest=update.result.digest
+            )
         else:
-            self._history.publish(Update.full(update.fragment, version, state.published), state)
+            update = Update.full(update.fragment, version, state.published)
+        self._history.publish(update, state)
 
     # -- damage -----------------------------------------------------------------------------------
 
@@ -294,21 +275,21 @@ class Ranges:
             snapshot.write(file.name, encode_checkpoint(file, state))
             reach(FaultPoint.MID_SNAPSHOT)
 
-        await self._workers.snapshots.submit(write)
+        await self.workers.snapshots.submit(write)
 
     async def restore(self, fragment: int, version: Version, snapshot: SnapshotRanges) -> None:
         """Stores its range of a snapshot's fragment as a checkpoint. Raises DilocoError."""
         read = partial(snapshot.read, self.layout, fragment, version, self._range_of(fragment))
-        state = await self._workers.snapshots.submit(read)
+        state = await self.workers.snapshots.submit(read)
         target = self._file(fragment, version)
-        await self._workers.store.submit(partial(self._store.append, target, state, None))
+        await self.workers.store.submit(partial(self.store.append, target, state, None))
 
     # -- what other processes read ----------------------------------------------------------------
 
     async def updates(self, wanted: RangeRequest) -> list[Update]:
         """Returns what a watcher asks for. Raises as `updates_for`, or UNKNOWN_FRAGMENT."""
         own = self._range_of(wanted.fragment)
-        return await updates_for(self._history, wanted, own, self._workers.reads, self.kept)
+        return await updates_for(self._history, wanted, own, self.workers.reads, self.kept)
 
     async def files(
         self, fragment: int, version: Version, held: Version | None
@@ -321,14 +302,14 @@ class Ranges:
         self._range_of(fragment)
         max_bytes = state_bytes(self.state(fragment))
         target = self._file(fragment, version)
-        reads = self._workers.reads
+        reads = self.workers.reads
         if held is not None:
             find = partial(self._log.entries_since, target, Position.of(held), max_bytes)
             if entries := await reads.submit(find):
                 for file in entries.files:
                     yield await reads.submit(partial(self._entry, file, self._prepared_at(target)))
                 return
-        reads = self._workers.long_reads
+        reads = self.workers.long_reads
         if self.version(fragment) == version:
             state = self.state(fragment)
         elif (merged := self._prepared_at(target)) is not None:

@@ -9,6 +9,7 @@ import math
 from collections import defaultdict
 from collections.abc import Awaitable, Callable
 from contextlib import nullcontext
+from dataclasses import dataclass
 from functools import partial
 
 import numpy as np
@@ -23,50 +24,41 @@ from decoupled_diloco.storage.range_files import Position
 from decoupled_diloco.v1 import shard_pb2 as pb
 from decoupled_diloco.values.versions import Version
 from synchronizer_server.core.events import PushKey
+from synchronizer_server.fragments.arrivals import Inbox
 from synchronizer_server.fragments.merger import Merged, Merger, ValidatedGradient, norms_of
+from synchronizer_server.merge.accumulate import Summands
 from synchronizer_server.merge.flattening import may_skip_flattening
-from synchronizer_server.merge.sums import Summands
 from synchronizer_server.runner import Runner
 from synchronizer_server.shards.exchange import MatrixExchange
-from synchronizer_server.shards.inbox import Inbox
 from synchronizer_server.shards.ranges import Ranges
 
 
+@dataclass(eq=False)
 class Rounds:
     """The pushes and sums of one connection to a leader.
 
     The command methods take effect at once, in the order of the commands, and return the rest of
     their work. They raise MALFORMED for a command that does not fit the earlier ones.
 
-    Args:
+    Attributes:
         ranges: the shard's ranges.
         term: the leader's term.
         runner: runs tensor work.
         send: queues a message to the leader.
         exchange: moves the parts of matrices between the shards.
-
-    Attributes:
         inbox: receives the ranges of pushes.
     """
 
-    def __init__(
-        self,
-        ranges: Ranges,
-        settings: RunSettings,
-        term: int,
-        runner: Runner,
-        send: Callable[[pb.ControlResponse], None],
-        *,
-        exchange: MatrixExchange,
-    ) -> None:
-        self.settings = settings
-        self._term = term
-        self._exchange = exchange
-        self._ranges = ranges
-        self._runner = runner
-        self._send = send
-        self._merger = Merger(ranges.layout, settings, term, ranges.share)
-        self.inbox = Inbox(self._merger, settings, runner)
+    ranges: Ranges
+    settings: RunSettings
+    term: int
+    runner: Runner
+    send: Callable[[pb.ControlResponse], None]
+    exchange: MatrixExchange
+
+    def __post_init__(self) -> None:
+        self._merger = Merger(self.ranges.layout, self.settings, self.term, self.ranges.share)
+        self.inbox = Inbox(self._merger, self.settings, self.runner)
         self._turns: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
         self._squares: dict[int, asyncio.Future[bytes]] = {}
         self._summed: dict[int, int] = {}  # the fragment of each sum, by global step
@@ -85,11 +77,11 @@ class Rounds:
         is_its_round = self._summed.setdefault(global_step, fragment) == fragment
         if not (is_its_round and 0 <= order.weight < math.inf):
             raise malformed("the leader added a range of another fragment, or of an invalid weight")
-        momentum = self._ranges.state(fragment).momentum
+        momentum = self.ranges.state(fragment).momentum
         shift = None
         if order.HasField("base"):
             base = version_from(order.base)
-            shift = self._ranges.shift_from(fragment, base, is_previous=order.base_is_previous)
+            shift = self.ranges.shift_from(fragment, base, is_previous=order.base_is_previous)
 
         def adding() -> Measuring[None]:
             norms = self._merger.norms_from(fragment, order.squares.values)
@@ -117,8 +109,8 @@ class Rounds:
 
     def _check_round(self, global_step: int, fragment: int) -> None:
         """Refuses a round that would overwrite the files of the current or an earlier version."""
-        position = Position(self._term, check_count(global_step, "a global step"))
-        if not (global_step and self._ranges.precedes(fragment, position)):
+        position = Position(self.term, check_count(global_step, "a global step"))
+        if not (global_step and self.ranges.precedes(fragment, position)):
             raise malformed(f"round {global_step} follows no version of fragment {fragment} here")
 
     async def _compute[T](self, global_step: int, computation: Measuring[T]) -> T:
@@ -133,11 +125,11 @@ class Rounds:
 
         async with self._turns[global_step]:
             norms = None
-            while isinstance(step := await self._runner.submit(partial(resume, norms)), tuple):
+            while isinstance(step := await self.runner.submit(partial(resume, norms)), tuple):
                 wanted, own = step
                 answer = self._squares[global_step] = asyncio.Future()
                 squares = pb.Squares(global_step=global_step, values=own.tobytes())
-                self._send(pb.ControlResponse(squares=squares))
+                self.send(pb.ControlResponse(squares=squares))
                 norms = norms_of(wanted.units, await answer)
         result: T = step.value
         return result
@@ -148,7 +140,7 @@ class Rounds:
         """Computes the next version of a range, and makes it durable."""
         global_step = order.global_step
         fragment = order.fragment
-        self._ranges.num_elements(fragment)
+        self.ranges.num_elements(fragment)
         if order.HasField("seed"):
             key, seed = self._take_valid(order.seed)
             if key.fragment != fragment or not isinstance(seed, np.ndarray):
@@ -169,12 +161,12 @@ class Rounds:
         gradient, work = await self._compute(order.global_step, summing)
         if work is None or order.skips_flattening:
             return gradient, 0.0
-        vector = await self._runner.submit(gradient.dense)
-        ranges = ranges_of(self._ranges.layout, order.fragment, self._ranges.share.num_shards)
+        vector = await self.runner.submit(gradient.dense)
+        ranges = ranges_of(self.ranges.layout, order.fragment, self.ranges.share.num_shards)
         # Giving up helps only a run that may then merge the round without flattening it.
         may_give_up = may_skip_flattening(self.settings)
-        async with self._exchange.while_peers_answer() if may_give_up else nullcontext():
-            return vector, await self._exchange.apply(work, order.global_step, ranges, vector)
+        async with self.exchange.while_peers_answer() if may_give_up else nullcontext():
+            return vector, await self.exchange.apply(work, order.global_step, ranges, vector)
 
     async def _prepare(self, order: pb.PrepareRange, seed: Floats | None) -> pb.ControlResponse:
         global_step = order.global_step
@@ -183,36 +175,34 @@ class Rounds:
         flattening_s = 0.0
         if order.WhichOneof("source") is None:
             gradient, flattening_s = await self._take_sum(order)
-        state = self._ranges.state(fragment)
-        version = self._ranges.version(fragment)
+        state = self.ranges.state(fragment)
+        version = self.ranges.version(fragment)
 
         def merge() -> Merged:
             if seed is not None:
                 return self._merger.roll_back(0, fragment, seed)
             if order.HasField("roll_back_to"):
-                earlier = self._ranges.state_at(fragment, version_from(order.roll_back_to))
+                earlier = self.ranges.state_at(fragment, version_from(order.roll_back_to))
                 return self._merger.roll_back(global_step, fragment, earlier.published)
             # A gradient that is not finite is skipped, now and whenever the log is replayed.
             logged = np.full_like(state.published, np.nan) if gradient is None else gradient
             base = Version(version.term, version.global_step, state.digest())
-            chosen = order.codec
-            compress = order.compress
             return self._merger.merge(
                 global_step,
                 fragment,
                 base,
                 state,
-                chosen=chosen,
-                compress=compress,
+                chosen=order.codec,
+                compress=order.compress,
                 gradient=logged,
                 frozen=() if gradient is None else order.frozen_pieces,
             )
 
         async with self._turns[global_step]:
-            merged = await self._runner.submit(merge)
+            merged = await self.runner.submit(merge)
             if global_step:
                 reach(FaultPoint.BEFORE_PERSIST)
-            await self._ranges.prepare(fragment, merged)
+            await self.ranges.prepare(fragment, merged)
         if global_step:  # the fragments of the seed share one lock
             self._turns.pop(global_step, None)
             reach(FaultPoint.AFTER_LOG)

@@ -6,7 +6,7 @@ import math
 from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Mapping
 from contextlib import aclosing
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final
 
@@ -38,6 +38,7 @@ from decoupled_diloco.v1 import shard_pb2_grpc, types_pb2
 from decoupled_diloco.v1.synchronizer_pb2 import RangeRequest
 from decoupled_diloco.values.urls import path_or_url
 from decoupled_diloco.values.versions import Version
+from synchronizer_server.fragments.arrivals import Inbox
 from synchronizer_server.fragments.updates import Update
 from synchronizer_server.merge.flattening import threads_for, warn_of_one_thread
 from synchronizer_server.rpc.stripes import StripedWatches
@@ -45,7 +46,6 @@ from synchronizer_server.runner import Runner
 from synchronizer_server.shards.control_stream import Obeying
 from synchronizer_server.shards.description import read_run
 from synchronizer_server.shards.exchange import MatrixExchange
-from synchronizer_server.shards.inbox import Inbox
 from synchronizer_server.shards.ranges import Ranges, Workers
 from synchronizer_server.shards.rounds import Rounds
 from synchronizer_server.shards.store import ShardStore
@@ -63,11 +63,11 @@ _COPIES_AT_ONCE: Final = 2
 """One range crosses the link while another is requested, applied or written."""
 
 
-# Measures how long a shard works, as opposed to waiting for other processes.
-
-
 class BusyClock:
-    """A stopwatch that runs while any of its runners has a job, even a job that hangs."""
+    """Measures how long a shard works, as opposed to waiting for other processes.
+
+    It runs while any of its runners has a job, even a job that hangs.
+    """
 
     def __init__(self) -> None:
         self._clock = asyncio.get_running_loop().time
@@ -115,17 +115,16 @@ def not_connected() -> DilocoError:
     return DilocoError(Reason.UNAVAILABLE, "this process is waiting for its synchronizer")
 
 
+@dataclass(eq=False)
 class Shard:
     """The state of a shard's process.
 
-    Args:
+    Attributes:
         store: its files.
         dial: opens a channel to another shard.
         dial_extras: returns extra connections to it. Without it, a copy takes one connection.
         measure: returns the process's address, and its use of the machine.
         threads: the setting of that name. With 0, the run decides.
-
-    Attributes:
         ranges: its part of the run; None until a synchronizer has described one.
         run_id: the id of that run.
         session: the connection to its synchronizer, if there is one.
@@ -137,19 +136,16 @@ class Shard:
         damage: the scrubber's last finding, which heartbeats carry; empty after a pass without any.
     """
 
-    def __init__(
-        self,
-        store: ShardStore,
-        workers: Workers,
-        *,
-        dial: Callable[[str], grpc.aio.Channel],
-        dial_extras: Callable[[str], ExtraConnections] | None = None,
-        measure: Callable[[], pb.ShardInfo],
-        threads: int = 1,
-    ) -> None:
-        self.threads = threads
-        self._cores = min(threads or math.inf, machine.cores())
-        self.store = store
+    store: ShardStore
+    workers: Workers
+    dial: Callable[[str], grpc.aio.Channel]
+    measure: Callable[[], pb.ShardInfo]
+    dial_extras: Callable[[str], ExtraConnections] | None = None
+    threads: int = 1
+
+    def __post_init__(self) -> None:
+        workers = self.workers
+        self._cores = min(self.threads or math.inf, machine.cores())
         self.busy = BusyClock()
         self.workers = replace(
             workers,
@@ -157,10 +153,7 @@ class Shard:
             store=TimedRunner(workers.store, self.busy),
             reads=TimedRunner(workers.reads, self.busy),
         )
-        self.dial = dial
-        self.dial_extras = dial_extras
         self.stripes = StripedWatches()
-        self._measure = measure
         self.ranges: Ranges | None = None
         self.run_id = ""
         self.session: Session | None = None
@@ -181,7 +174,7 @@ class Shard:
 
     def info(self) -> pb.ShardInfo:
         """Returns what the shard reports about itself."""
-        info = self._measure()
+        info = self.measure()
         info.MergeFrom(self.totals)
         info.protocol_version = PROTOCOL_VERSION
         info.cores = self._cores
@@ -305,8 +298,7 @@ class Session(Obeying):
     async def bind(self) -> None:
         """Records that the shard's files belong to this synchronizer's store."""
         store = self._shard.store
-        store_id = self._hello.store_id
-        if store.store_id != store_id:
+        if store.store_id != (store_id := self._hello.store_id):
             await self._shard.workers.store.submit(partial(store.bind, store_id))
 
     async def serve(
@@ -414,9 +406,7 @@ class Session(Obeying):
             self.rounds.inbox.close()
         send = self._outbox.put_nowait
         term = check_count(run.term, "a term")
-        self.rounds = Rounds(
-            ranges, settings, term, shard.workers.tensors, send, exchange=self.exchange
-        )
+        self.rounds = Rounds(ranges, settings, term, shard.workers.tensors, send, self.exchange)
         self._described_or_ended.set()
 
     async def _load(self, ranges: Ranges, order: pb.LoadVersions) -> pb.ControlResponse:
@@ -485,19 +475,17 @@ class Session(Obeying):
             error.reason, f"its store holds {found}" if found else "its store is empty"
         )
 
-    async def _check(self, ranges: Ranges, order: types_pb2.FragmentVersion) -> pb.ControlResponse:
+    async def _check(self, ranges: Ranges, order: types_pb2.FragmentVersion) -> None:
         rebuild = partial(ranges.state_at, order.fragment, version_from(order.version))
         await self._shard.workers.long_reads.submit(rebuild)
-        return pb.ControlResponse()
 
     async def _reach_peers(self) -> pb.ControlResponse:
         return pb.ControlResponse(message=await self.exchange.reach_peers())
 
-    async def _find_snapshot(self, folder: pb.SnapshotFolder) -> pb.ControlResponse:
+    async def _find_snapshot(self, folder: pb.SnapshotFolder) -> None:
         await self._open_snapshot(folder, self._share.num_shards)
-        return pb.ControlResponse()
 
-    async def _save(self, ranges: Ranges, order: pb.SnapshotRange) -> pb.ControlResponse:
+    async def _save(self, ranges: Ranges, order: pb.SnapshotRange) -> None:
         if not order.folder.token:
             raise malformed("only a snapshot with the leader's marker may be written")
         snapshot = await self._open_snapshot(order.folder, self._share.num_shards)
@@ -507,16 +495,14 @@ class Session(Obeying):
             if error.reason in DAMAGE:  # The leader will repeat the snapshot.
                 await self._shard.scrubber.scrub()
             raise
-        return pb.ControlResponse()
 
-    async def _restore(self, ranges: Ranges, order: pb.SnapshotRange) -> pb.ControlResponse:
+    async def _restore(self, ranges: Ranges, order: pb.SnapshotRange) -> None:
         if self.has_committed:
             raise malformed("a snapshot may be restored only before this shard serves its run")
         snapshot = await self._open_snapshot(order.folder, order.num_shards)
         await self.bind()
         await ranges.restore(order.fragment, version_from(order.version), snapshot)
         self.num_loaded += 1
-        return pb.ControlResponse()
 
     async def _open_snapshot(self, folder: pb.SnapshotFolder, num_shards: int) -> SnapshotRanges:
         if "\0" in folder.location or not 0 < num_shards <= MAX_SHARDS:

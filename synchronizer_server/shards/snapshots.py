@@ -18,6 +18,7 @@ from decoupled_diloco.storage.snapshots import SnapshotName
 from decoupled_diloco.v1 import shard_pb2 as pb
 from decoupled_diloco.values.versions import Version
 from synchronizer_server.core.records import RoundRecord
+from synchronizer_server.rpc.limits import time_limit
 from synchronizer_server.runner import Runner
 from synchronizer_server.shards.group import LOST, Group
 from synchronizer_server.shards.links import ShardLink, checked
@@ -90,8 +91,10 @@ class SnapshotTransfer:
             for part in self.group.ranges(fragment)
             if part.shard == link.view.number
         }
+        silence = f"the storage has not answered it within {FIND_TIMEOUT_S:g} s"
         try:
-            await self._find(link)
+            async with time_limit(FIND_TIMEOUT_S, silence, Reason.UNAVAILABLE):
+                checked(await link.ask(pb.ControlRequest(find_snapshot=self._folder)))
             for fragment in list(remaining):
                 order = pb.SnapshotRange(
                     folder=self._folder,
@@ -114,14 +117,6 @@ class SnapshotTransfer:
             async with self._relaying:
                 await relay(fragment, part)
             self.on_copied()
-
-    async def _find(self, link: ShardLink) -> None:
-        try:
-            async with asyncio.timeout(FIND_TIMEOUT_S):
-                checked(await link.ask(pb.ControlRequest(find_snapshot=self._folder)))
-        except TimeoutError:
-            why = f"the storage has not answered it within {FIND_TIMEOUT_S:g} s"
-            raise DilocoError(Reason.UNAVAILABLE, why) from None
 
 
 async def finish_rescue(

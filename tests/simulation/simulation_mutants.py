@@ -357,8 +357,8 @@ SHARDS, COORDINATOR = f"{SERVER}.shards", f"{SERVER}.leader.sharded_fragments"
 GROUP, RANGES, SESSION = f"{SHARDS}.group", f"{SHARDS}.ranges", f"{SHARDS}.session"
 SHARD_MUTANTS = (
     Mutant("a_shard_answers_before_it_has_logged", RANGES,
-           "        await self._workers.store.submit(write)\n        self.prepared[",
-           "        asyncio.get_running_loop().call_later(0.1, self._workers.store.submit, write)\n"
+           "        await self.workers.store.submit(write)\n        self.prepared[",
+           "        asyncio.get_running_loop().call_later(0.1, self.workers.store.submit, write)\n"
            "        self.prepared[",
            also=((RANGES, "import logging\n", "import asyncio\nimport logging\n"),)),
     Mutant("a_shard_does_not_sync_its_files", f"{SERVER}.store.range_log",
@@ -404,7 +404,7 @@ SHARD_MUTANTS = (
            "await self._group.load(record.versions, self._sources)",
            "asyncio.ensure_future(self._group.load(record.versions, self._sources))"),
     Mutant("a_standby_shard_keeps_a_copy_only_in_memory", RANGES,
-           "rebuilt.base)\n                await self._workers.store.submit(write)\n",
+           "rebuilt.base)\n                await self.workers.store.submit(write)\n",
            "rebuilt.base)\n"),
     Mutant("elected_with_a_lacking_shard", f"{SERVER}.node.standby",
            "shards_problem=problem", "shards_problem=''"),
@@ -461,7 +461,7 @@ COPIES = "diloco_fleet.relay.relay"
 RELAY_MUTANTS = (
     Mutant("a_relay_ignores_the_weights", RELAYED,
            "weight=weight, squares=squares", "weight=1.0, squares=squares"),
-    Mutant("a_relay_averages_under_rda", f"{SERVER}.merge.sums",
+    Mutant("a_relay_averages_under_rda", f"{SERVER}.merge.accumulate",
            "if method is not MergeMethod.RDA:", "if True:"),
     Mutant("a_sum_weighs_like_one_push", MERGER,
            "total.add(vector, summands.weight,", "total.add(vector, weights[0],"),

@@ -7,7 +7,7 @@ from collections import deque
 from statistics import fmean
 from typing import Final
 
-from decoupled_diloco.errors import Reason
+from decoupled_diloco.errors import Reason, reason_of
 from decoupled_diloco.layout import Layout
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from synchronizer_server.core import effects as fx
@@ -112,9 +112,10 @@ class HealthMonitor:
         elif pause_s := self.stalls.judge_busy_pause(name, learner.step_s, now, sync_interval):
             self._warn_of_busy_pause(name, pause_s)
 
-    def on_warning(self, learner_id: str, reason: Reason, message: str) -> None:
+    def on_warning(self, learner_id: str, warning: pb.LearnerWarning) -> None:
         """Records a warning that a learner sent. An empty message withdraws it."""
-        self._warnings.set(reason, learner_id, message)
+        reason = reason_of(warning.reason)
+        self._warnings.set(reason, learner_id, warning.message)
         self._sent.setdefault(learner_id, set()).add(reason)
         if reason in {Reason.FRESH_STATE, Reason.WEIGHTS_REPLACED}:
             self._note_fault(f"{learner_id} reported {reason}")

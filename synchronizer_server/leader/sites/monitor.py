@@ -32,24 +32,21 @@ class SiteMonitor:
         self._is_named: dict[Site, bool] = {}
         self._were_relayed: set[Site] = set()
         self._unused_since: dict[Site, tuple[float, int]] = {}
-        self._open: set[tuple[Reason, Site]] = set()
 
     def on_published(self) -> None:
         """Updates the journal and the warnings after a round is published."""
         roster = self._state.roster
+        found = {}
         for site, learners in learners_by_site(roster.recent(), self._sites).items():
             if (ids := [x.learner_id for x in learners]) != self._journaled.get(site):
                 self._journaled[site] = ids
                 every_id = [x.learner_id for x in learners_by_site(roster, self._sites)[site]]
                 self._term.journal.write("site", site=site.name, learners=every_id)
                 self._is_named[site] = bool(every_id)
-            self._set(Reason.RELAY_LOST, site, self._why_lost(site, learners))
-            self._set(Reason.RELAY_UNUSED, site, self._why_unused(site, learners))
-
-    def _set(self, reason: Reason, site: Site, message: str) -> None:
-        if bool(message) != ((reason, site) in self._open):
-            self._open ^= {(reason, site)}
-            self._term.warnings.set(reason, f"site {site.name}", message)
+            found[Reason.RELAY_LOST, f"site {site.name}"] = self._why_lost(site, learners)
+            found[Reason.RELAY_UNUSED, f"site {site.name}"] = self._why_unused(site, learners)
+        messages = {key: why for key, why in found.items() if why}
+        self._term.warnings.keep_open((Reason.RELAY_LOST, Reason.RELAY_UNUSED), messages)
 
     def _why_lost(self, site: Site, learners: list[Learner]) -> str:
         if site.uses_relays(learners):
@@ -66,7 +63,7 @@ class SiteMonitor:
     def _why_unused(self, site: Site, learners: list[Learner]) -> str:
         state = self._state
         is_away = self._is_named[site] and not any(x.live for x in learners)
-        if is_away or not site.relays or any(x.num_fetched for x in site.relays.values()):
+        if is_away or not site.relays or any(x.info.bytes_copied for x in site.relays.values()):
             self._unused_since.pop(site, None)
             return ""
         since, step = self._unused_since.setdefault(site, (state.now, state.committed))

@@ -28,7 +28,7 @@ from synchronizer_server.leader.engine import Engine
 from synchronizer_server.leader.shard_proxy import take_measures
 from synchronizer_server.leader.sites.routing import Batch, RelayedPush, Site
 from synchronizer_server.leader.staging import hold, ranges_at_hub, stage_ranges
-from synchronizer_server.merge.sums import Summands
+from synchronizer_server.merge.accumulate import Summands
 from synchronizer_server.shards.announcing import RangedPush
 from synchronizer_server.tasks import first_of, shield
 

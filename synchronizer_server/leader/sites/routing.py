@@ -9,7 +9,7 @@ import itertools
 import math
 from collections import Counter
 from collections.abc import AsyncIterator, Iterator, Sequence
-from contextlib import closing, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -26,7 +26,7 @@ from synchronizer_server.leader.term import LeaderTerm
 from synchronizer_server.rpc.limits import counted
 from synchronizer_server.shards.announcing import RangedPush
 from synchronizer_server.shards.description import describe_run
-from synchronizer_server.shards.links import Commands, SilenceTimer
+from synchronizer_server.shards.links import Commands, listen
 from synchronizer_server.store.run_layout import layout_description
 
 _SETTINGS_OF_RELAYS: Final = (
@@ -48,13 +48,12 @@ class RelayLink(Commands):
 
     Attributes:
         address: where the site's learners reach it.
-        info: its latest report.
+        info: its latest report, whose ``bytes_copied`` it has fetched during this stream.
         run: the fingerprint of the layout that it was given; empty before that.
         assignment: the ranges that it was last assigned.
         is_ready: whether it has acknowledged them.
         heard_at: when its last message came, in the loop's time.
         is_doubted: whether a push has waited for it in vain since then.
-        num_fetched: the bytes that it has fetched during this stream.
     """
 
     def __init__(self, address: str) -> None:
@@ -65,7 +64,6 @@ class RelayLink(Commands):
         self.assignment: shard_pb2.RelayPlace | None = None
         self.is_ready = self.is_doubted = False
         self.heard_at = asyncio.get_running_loop().time()
-        self.num_fetched = 0
 
     def assign(self, assignment: shard_pb2.RelayPlace) -> None:
         """Tells the relay its ranges, unless it knows them."""
@@ -86,11 +84,7 @@ class RelayLink(Commands):
             DilocoError: a message is invalid.
         """
         with suppress(TimeoutError):
-            async with asyncio.timeout(None) as deadline:
-                with closing(SilenceTimer(limit_s, deadline)) as silence:
-                    async for request in requests:
-                        self._take(request)
-                        silence.restart()
+            await listen(requests, limit_s, self._take)
             return DilocoError(Reason.UNAVAILABLE, "it ended its stream")
         return DilocoError(Reason.UNAVAILABLE, f"it was silent for {limit_s:g} s")
 
@@ -101,7 +95,6 @@ class RelayLink(Commands):
         self.is_doubted = False
         if request.result.HasField("info"):
             self.info = request.result.info
-            self.num_fetched = self.info.bytes_copied
         self.take(request.result)
 
 
@@ -133,7 +126,7 @@ class Site:
     @property
     def bytes_down(self) -> int:
         """Bytes of all updates and inner state that went there."""
-        return self.bytes_sent + sum(x.num_fetched for x in self.relays.values())
+        return self.bytes_sent + sum(x.info.bytes_copied for x in self.relays.values())
 
     @property
     def is_relayed(self) -> bool:
@@ -250,7 +243,7 @@ class Sites:
         link.close("the relay is gone")
         if site.relays.get(link.address) is link:
             del site.relays[link.address]
-            site.bytes_sent = site.bytes_sent + link.num_fetched
+            site.bytes_sent += link.info.bytes_copied
             site.carriers = ()
         for key in [key for key, batch in self._batches.items() if link in batch.carriers]:
             self.release(key)

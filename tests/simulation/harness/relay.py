@@ -73,7 +73,7 @@ class SimulatedRelay(Process):
             self._session = session
             observe(self.loop, session._obey, self._on_command)
             observe(self.loop, session._outbox.put_nowait, self._on_result)
-            observe(self.loop, session._routes.upload, self._on_upload)
+            observe(self.loop, session.routes.upload, self._on_upload)
 
     def _on_command(self, _: None, request: shard_pb2.ControlRequest) -> None:
         self.loop.point(str(request.WhichOneof("kind")))

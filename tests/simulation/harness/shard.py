@@ -62,6 +62,7 @@ class SimulatedShard(Machine):
                 store=store,
                 reads=reads,
                 snapshots=reads,
+                long_reads=reads,
             ),
         )
         server: Any = Server(loop)

@@ -5,8 +5,7 @@ import pytest
 
 from decoupled_diloco.codecs import codec_names, get_codec
 from decoupled_diloco.kernels import Sum, Units
-from synchronizer_server.merge.accumulate import Accumulator, MergeMethod
-from synchronizer_server.merge.sums import Summands, sum_of
+from synchronizer_server.merge.accumulate import Accumulator, MergeMethod, Summands, sum_of
 
 UNITS = Units([300, 5, 700, 64])
 

@@ -65,7 +65,7 @@ async def test_streams_end_at_expiry_and_resume_with_a_newer_certificate(
         assert (await watch.read()).WhichOneof("kind") == "header"
         await learner.step()
         await learner.expect("pull")
-        fleet.guard._now = lambda: datetime.now(UTC) + AHEAD
+        fleet.guard.now = lambda: datetime.now(UTC) + AHEAD
         await learner.send_report(heartbeat=pb.Heartbeat())
         error = await learner.end()
         assert error is not None
@@ -96,7 +96,7 @@ async def test_idle_stream_ends_when_its_certificate_expires(
         assert pair is not None
         assert pair.certificate is not None
         before = pair.certificate.not_after - datetime.now(UTC) - timedelta(seconds=2)
-        fleet.guard._now = lambda: datetime.now(UTC) + before
+        fleet.guard.now = lambda: datetime.now(UTC) + before
         watch = called.stub.Watch(pb.WatchRequest(watcher_id="eve"))
         assert (await ending(watch)).reason is Reason.CERTIFICATE_EXPIRED
 
@@ -111,7 +111,7 @@ async def test_a_stream_is_refused_once_though_both_of_its_directions_notice() -
     async def serve(requests: AsyncIterator[bytes], _: object) -> AsyncIterator[bytes]:
         try:
             async for _ in requests:
-                guard._now = lambda: ends + AHEAD
+                guard.now = lambda: ends + AHEAD
         except DilocoError:
             yield b"another word"
 
@@ -147,7 +147,7 @@ async def test_a_push_that_began_in_time_is_taken(tmp_path: Path) -> None:
         call = learner.fleet.stub.Push()
         await call.write(pb.PushRequest(header=learner.header_for(pull, payload)))
         await until(lambda: fleet.engine.pending_pushes.staged_bytes)
-        fleet.guard._now = lambda: datetime.now(UTC) + AHEAD
+        fleet.guard.now = lambda: datetime.now(UTC) + AHEAD
         await call.write(chunk_at(payload, 0, len(payload)))
         await call.done_writing()
         assert (await asyncio.wait_for(call, PATIENCE_S)).outcome == ACCEPTED

@@ -157,7 +157,7 @@ async def test_everything_changes_under_load_and_no_push_or_round_is_lost(tmp_pa
         assert not fleet.refusals.calls
 
         # What is still open from before ends with the certificate with which it was opened.
-        fleet.guard._now = lambda: datetime.now(UTC) + timedelta(days=6)
+        fleet.guard.now = lambda: datetime.now(UTC) + timedelta(days=6)
         await assert_progress(fleet, learners)
         await assert_progress(fleet, learners)
         # Whichever of its streams is refused first, a learner opens all of them anew.

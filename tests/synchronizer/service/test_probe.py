@@ -35,10 +35,10 @@ async def test_bytes_of_both_ways_are_bounded_for_a_peer_and_for_all(monkeypatch
 def test_the_next_window_has_a_new_budget():
     clock = itertools.count(step=0.6 * probe.WINDOW_S)
     service = probe.ProbeService(by_agent, Refusals(), lambda: next(clock))
-    service._budget.spend("a", probe.PEER_BYTES)
+    service._spend("a", probe.PEER_BYTES)
     with pytest.raises(DilocoError, match="try again in 60 s"):
-        service._budget.spend("a", 1)
-    service._budget.spend("a", probe.PEER_BYTES)
+        service._spend("a", 1)
+    service._spend("a", probe.PEER_BYTES)
 
 
 @pytest.mark.asyncio

@@ -12,7 +12,7 @@ from decoupled_diloco.codecs import CHUNK_BYTES
 from decoupled_diloco.errors import Reason
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
-from synchronizer_server.leader import recovery_streams
+from synchronizer_server.leader.recovery import Recovery
 from tests.support.synchronizer.fake_donor import (
     STATE,
     Donor,
@@ -145,8 +145,8 @@ async def test_a_hostile_donor_is_refused_and_the_next_one_asked(
 
 
 async def test_stalled_donor_is_replaced_and_notified(monkeypatch) -> None:
-    progressed = mock.Mock(wraps=recovery_streams._progressed)
-    monkeypatch.setattr(recovery_streams, "_progressed", progressed)
+    progressed = mock.create_autospec(Recovery._progressed, side_effect=Recovery._progressed)
+    monkeypatch.setattr(Recovery, "_progressed", progressed)
     async with serving(**recovering(push_timeout_s=30.0)) as fleet:
         a, b = await trained(fleet, "a", "b")
         x = await fleet.learner("x")
@@ -189,7 +189,7 @@ async def test_recipient_that_does_not_read_is_cut_off_without_blocking_others(
         )
         await a.step()
         await until(lambda: fleet.engine.core.state.roster.find("a").local_step == a.local_step)
-        assert fleet.engine.recoveries.find(asked.recovery_id) is None
+        assert asked.recovery_id not in fleet.engine.recoveries._open
 
         async def read_on():
             return [message async for message in unread]
@@ -209,7 +209,7 @@ async def test_a_recipient_that_is_gone_ends_the_donation() -> None:
         error = await donor.end()
         assert error is not None
         assert error.reason in {Reason.LEARNER_GONE, Reason.RECOVERY_VOID}
-        await until(lambda: fleet.engine.recoveries.find(asked.recovery_id) is None)
+        await until(lambda: asked.recovery_id not in fleet.engine.recoveries._open)
         donor.over.set()
         await asyncio.gather(recipient.task, return_exceptions=True)
 

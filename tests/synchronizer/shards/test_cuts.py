@@ -22,7 +22,7 @@ RUN = shard_kit.settings_for(num_fragments=2, retained_updates=1)
 @pytest.fixture(autouse=True)
 def _quick_and_filed(monkeypatch):
     monkeypatch.setattr(cuts, "_TICK_S", 0.02)
-    monkeypatch.setattr("synchronizer_server.fragments.kept._MIN_FILED_BYTES", 0)
+    monkeypatch.setattr("synchronizer_server.fragments.updates._MIN_FILED_BYTES", 0)
     monkeypatch.setattr("learner_client.sync.observer._RETRY_S", 0.02)
 
 
