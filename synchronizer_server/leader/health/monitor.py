@@ -26,6 +26,9 @@ _MAX_NAMED_FAULTS: Final = 3
 _FAULT_SYNCS: Final = 10
 """For this many syncs, a fault may explain a spike. The outer momentum lasts about as long."""
 
+_LEAVE_S: Final = 5.0
+"""A learner that leaves closes its stream first, and says that it leaves within this time."""
+
 _OF_A_PROCESS: Final = frozenset(
     {Reason.DATA_REPLAYED, Reason.SEED_DIFFERS, Reason.TOKENS_NOT_COUNTED}
 )
@@ -65,6 +68,8 @@ class HealthMonitor:
         self._steps_left: dict[str, int | None] = {}
         self._faults: deque[tuple[int, str]] = deque(maxlen=_MAX_NAMED_FAULTS)
         self._absent_since: dict[str, int] = {}
+        # When, and at which global step, the stream closed of each learner that may yet leave.
+        self._closed_at: dict[str, tuple[float, int]] = {}
         self._spike: Spike | None = None
         self._spike_seen_step = 0
         self._published_at: float | None = None
@@ -138,10 +143,15 @@ class HealthMonitor:
         if state.has_left:
             self._warnings.resolve(Reason.STALLED, name)
             self._warnings.resolve(Reason.NOT_STEPPING, name)
+            self._closed_at.pop(name, None)
             self._note_fault(f"{name} left")
-        elif state in {LearnerState.DISCONNECTED, LearnerState.GONE}:
-            self._note_fault(f"{name} was lost")
+        elif state is LearnerState.DISCONNECTED:
+            self._closed_at.setdefault(name, (self._state.now, self._state.committed))
+        elif state is LearnerState.GONE:
+            self._note_lost(name)
         else:
+            if name in self._closed_at:
+                self._note_lost(name)
             self._note_return(name)
             return
         self._absent_since.setdefault(name, self._state.committed)
@@ -165,7 +175,9 @@ class HealthMonitor:
             self._note_fault(f"merging paused for {pause_s:.0f} s")
         if summary.rolled_back:
             self._note_fault(f"fragment {summary.fragment} was rolled back")
-        if not self._faults and self._syncs_since(0) < _WARM_UP_SYNCS:
+        for name in [x for x, (at, _) in self._closed_at.items() if state.now > at + _LEAVE_S]:
+            self._note_lost(name)
+        if not (self._faults or self._closed_at) and self._syncs_since(0) < _WARM_UP_SYNCS:
             return
         if (spike := self._losses.spike()) is not None:
             if self._spike is None or self._syncs_since(self._spike_seen_step) > _FAULT_SYNCS:
@@ -244,6 +256,8 @@ class HealthMonitor:
         )
 
     def _warn_of_spike(self, spike: Spike) -> None:
+        for name in list(self._closed_at):
+            self._note_lost(name)
         faults = [text for step, text in self._faults if self._syncs_since(step) <= _FAULT_SYNCS]
         cause = (
             f" after {' and '.join(faults)}"
@@ -258,6 +272,10 @@ class HealthMonitor:
             "does not recover, restore an earlier snapshot",
         )
 
+    def _note_lost(self, name: str) -> None:
+        _, step = self._closed_at.pop(name, (None, None))
+        self._note_fault(f"{name} was lost", step)
+
     def _note_return(self, name: str) -> None:
         """Remembers a learner's return, which may come long after the fault that removed it."""
         since = self._absent_since.pop(name, None)
@@ -265,9 +283,9 @@ class HealthMonitor:
         if since is not None and self._syncs_since(since) >= 1:
             self._note_fault(f"{name}, absent since global step {since}, came back")
 
-    def _note_fault(self, what: str) -> None:
+    def _note_fault(self, what: str, step: int | None = None) -> None:
         """Remembers a possible cause of a spike, also for the report's held-out losses."""
-        step = self._state.committed
+        step = self._state.committed if step is None else step
         text = f"{what} at global step {step}"
         if (step, text) not in self._faults and not self._state.complete:
             self._faults.append((step, text))

@@ -275,6 +275,28 @@ async def test_learner_with_only_forward_passes_is_named_and_not_stalled():
         assert await warnings_of(fleet) == [("NOT_STEPPING", "a", True)]
 
 
+@pytest.mark.parametrize(
+    ("then", "fault"), [("leaves", "left"), ("is silent", "was lost"), ("returns", "was lost")]
+)
+async def test_a_learner_that_closes_its_stream_is_lost_only_if_it_does_not_leave(then, fault):
+    events = []
+    settings = make_settings(num_learners=2, quorum=1)
+    async with serving(settings=settings, on_event=lambda *x: events.append(x)) as fleet:
+        a, b = await fleet.seeded("a", "b")
+        b.hang_up()
+        await until(lambda: taking_part(fleet) == ["a"])
+        await merge(fleet, {a: 2.4}, 1)
+        if then == "leaves":
+            await fleet.stub.Leave(pb.LeaveRequest(learner_id="b", incarnation=b.incarnation))
+        elif then == "returns":
+            await b.open()
+        fleet.skip(6.0)
+        if then != "returns":
+            await merge(fleet, {a: 2.4}, 1)
+        faults = [x["text"] for kind, x in events if kind == "fault" and x["text"].startswith("b ")]
+        assert faults == [f"b {fault} at global step {int(then == 'leaves')}"]
+
+
 async def test_warnings_are_bounded_in_length_number_and_journal():
     kinds = []
     async with serving(on_event=lambda kind, _: kinds.append(kind)) as fleet:
