@@ -12,7 +12,6 @@ from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
 from synchronizer_server.core.events import Event, PushKey
 from synchronizer_server.fragments.merger import ValidatedGradient
-from synchronizer_server.merge.accumulate import Summands
 
 
 @dataclass(slots=True, eq=False)
@@ -28,7 +27,6 @@ class PendingPush:
         norms: the norms of its units once it is validated, fp64 [units].
         norm: its L2 norm likewise.
         sample: its sampled elements likewise.
-        summands: the pushes that it stands for, if it is a relay's sum.
         frozen: indices of the pieces that its header states to be frozen.
         room: completes when its bytes are reserved; None until it asks for room.
         streams: counts the streams that carried it; only the newest may add bytes.
@@ -46,16 +44,13 @@ class PendingPush:
     norms: Doubles | None = None
     norm: float = 0.0
     sample: Vector | None = None
-    summands: Summands | None = None
     frozen: frozenset[int] = frozenset()
     room: asyncio.Future[None] | None = None
     streams: int = 0
     num_holders: int = 1
     is_announced: bool = False
     is_whole: bool = False
-    answer: asyncio.Future[pb.PushResponse] = field(
-        default_factory=lambda: asyncio.get_running_loop().create_future()
-    )
+    answer: asyncio.Future[pb.PushResponse] = field(default_factory=asyncio.Future)
 
     @property
     def room_bytes(self) -> int:
@@ -83,7 +78,7 @@ class PendingPushes:
         self._max_staged_bytes = max_staged_bytes
         self._max_peer_bytes = max_peer_bytes
         self._pending_pushes: dict[PushKey, PendingPush] = {}
-        self._waiting: dict[PushKey, PendingPush] = {}
+        self._waiting: dict[PendingPush, asyncio.Future[None]] = {}
         self._own_bytes: Counter[str] = Counter()
         self.staged_bytes = 0
         """Bytes reserved for pushes in flight."""
@@ -113,8 +108,7 @@ class PendingPushes:
         """
         assert self.find(transfer.key) is transfer, "the push is in flight"
         if transfer.room is None:
-            transfer.room = asyncio.get_running_loop().create_future()
-            self._waiting[transfer.key] = transfer
+            transfer.room = self._waiting[transfer] = asyncio.Future()
             self._admit()
         return transfer.room
 
@@ -122,25 +116,23 @@ class PendingPushes:
         """Removes a push and passes its room on. The caller settles it afterwards."""
         transfer = self._pending_pushes.pop(key, None)
         if transfer is not None and transfer.room is not None:
-            if self._waiting.pop(key, None) is None:
+            if self._waiting.pop(transfer, None) is None:
                 self._count(key.learner_id, -transfer.room_bytes)
             self._admit()
         return transfer
 
     def _admit(self) -> None:
         admitted = []
-        for key, transfer in self._waiting.items():
-            num_bytes = transfer.room_bytes
-            if not _fits(self._own_bytes[key.learner_id], num_bytes, self._max_peer_bytes):
+        for transfer in self._waiting:
+            name = transfer.key.learner_id
+            if not _fits(self._own_bytes[name], transfer.room_bytes, self._max_peer_bytes):
                 continue  # it waits for its learner's other pushes, which need delay no one else
-            if not _fits(self.staged_bytes, num_bytes, self._max_staged_bytes):
+            if not _fits(self.staged_bytes, transfer.room_bytes, self._max_staged_bytes):
                 break  # smaller pushes must not overtake it for ever
-            self._count(key.learner_id, num_bytes)
-            admitted.append(key)
-        for key in admitted:
-            room = self._waiting.pop(key).room
-            assert room is not None, "it asked for room"
-            room.set_result(None)
+            self._count(name, transfer.room_bytes)
+            admitted.append(transfer)
+        for transfer in admitted:
+            self._waiting.pop(transfer).set_result(None)
 
     @contextmanager
     def set_aside(self, learner_id: str, num_bytes: int) -> Iterator[None]:

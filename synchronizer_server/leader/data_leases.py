@@ -28,10 +28,16 @@ async def lease_data(engine: Engine, request: pb.LeaseDataRequest) -> pb.LeaseDa
             FENCED, LEASE_LOST or MALFORMED.
     """
     check_id(request.request_id, "request_id")
-    engine.require_current(request.learner_id, incarnation_from(request.incarnation))
+    incarnation = incarnation_from(request.incarnation)
+    engine.require_current(request.learner_id, incarnation)
     response = pb.LeaseDataResponse()
+    if request.returned and request.wishes:
+        raise malformed("a request both returns data and asks for leases")
     if request.returned:
-        _take_back(engine, request)
+        sources = source_claims_from(request.returned)
+        engine.handle(
+            ev.DataReturned(learner_id=request.learner_id, incarnation=incarnation, sources=sources)
+        )
     elif request.wishes:
         response.granted.extend(_grant(engine, request))
     elif not request.HasField("place"):
@@ -54,7 +60,12 @@ def _grant(engine: Engine, request: pb.LeaseDataRequest) -> Iterable[pb.SourceLe
     wishes = wishes_from(request.wishes)
     wanted = [wish.source for wish in wishes]
     check_sources(state, wanted)
-    _check_claims_ended(state, engine.clock())
+    if (wait_s := state.claims_until - engine.clock()) > 0:
+        raise DilocoError(
+            Reason.STARTING,
+            f"data is leased once {claimants_text(state)} reclaimed the data leases from before "
+            f"the restart, in at most {wait_s:.1f} s",
+        )
     sources = state.data.sources
     before = [sources[source.name].source for source in wanted if source.name in sources]
     effects = engine.handle(
@@ -72,15 +83,6 @@ def _grant(engine: Engine, request: pb.LeaseDataRequest) -> Iterable[pb.SourceLe
     recorded = (state.data.announce(source.name) for source in wanted)
     leases = (effect.lease for effect in effects if isinstance(effect, fx.GrantData))
     return map(_grant_message, recorded, leases)
-
-
-def _check_claims_ended(state: CoreState, now: float) -> None:
-    if (wait_s := state.claims_until - now) > 0:
-        raise DilocoError(
-            Reason.STARTING,
-            f"data is leased once {claimants_text(state)} reclaimed the data leases from before "
-            f"the restart, in at most {wait_s:.1f} s",
-        )
 
 
 def _warn_of_new_order(
@@ -101,18 +103,6 @@ def _warn_of_new_order(
         learner_id,
         f"this script's seed is {now.seed}, and {earlier}, so the run takes a new order. Until "
         "this pass over the data ends, some samples repeat and others stay unread",
-    )
-
-
-def _take_back(engine: Engine, request: pb.LeaseDataRequest) -> None:
-    if request.wishes:
-        raise malformed("a request both returns data and asks for leases")
-    engine.handle(
-        ev.DataReturned(
-            learner_id=request.learner_id,
-            incarnation=incarnation_from(request.incarnation),
-            sources=source_claims_from(request.returned),
-        )
     )
 
 

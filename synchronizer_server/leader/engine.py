@@ -47,9 +47,8 @@ from synchronizer_server.leader.sites.routing import Sites
 from synchronizer_server.leader.snapshotting import SnapshotCoordinator
 from synchronizer_server.leader.streams import ReportStream
 from synchronizer_server.leader.term import LeaderTerm
-from synchronizer_server.rpc.lanes import Lanes
 from synchronizer_server.rpc.limits import Outflow
-from synchronizer_server.rpc.stripes import StripedDonations, StripedWatches
+from synchronizer_server.rpc.stripes import Lanes, StripedDonations, StripedWatches
 
 logger = logging.getLogger(__name__)
 

@@ -122,7 +122,7 @@ class Fragments(ABC):
 
         The order of the calls is the order of the sum. ``order`` has the push's weight, and its
         base and age if that base is not the published version. A relay's sum is added in the same
-        way, with its ``summands``.
+        way, and its order describes the pushes that it stands for.
         """
 
     def is_kept(self, global_step: int) -> asyncio.Future[bool]:

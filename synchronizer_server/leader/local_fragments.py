@@ -6,6 +6,8 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection,
 from functools import cached_property, partial
 from typing import Final
 
+import numpy as np
+
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.kernels import Floats
 from decoupled_diloco.layout import Range
@@ -26,6 +28,7 @@ from synchronizer_server.fragments.pending_pushes import PendingPush
 from synchronizer_server.fragments.updates import FragmentVersion, KeptCopies, Update
 from synchronizer_server.leader.fragments import Fragments
 from synchronizer_server.leader.term import LeaderTerm
+from synchronizer_server.merge.accumulate import Summands
 from synchronizer_server.rpc.stripes import WatchStripes
 from synchronizer_server.store.cut import Cut
 
@@ -132,7 +135,8 @@ class LocalFragments(Fragments):
         update = self._updates.newest_update(fragment) if order.base_is_previous else None
 
         def add() -> None:
-            if (summands := transfer.summands) is not None:
+            if weights := tuple(order.summed_weights):
+                summands = Summands(weights, np.frombuffer(order.summed_norms))
                 self._term.merger.add_site_sum(global_step, fragment, vector.vector, summands)
                 return
             shift = None

@@ -7,7 +7,11 @@ and then waits for the fragment's next round, which publishes it.
 
 import asyncio
 import logging
-from typing import Final
+from collections import OrderedDict
+from collections.abc import Callable, Coroutine
+from typing import Any, Final
+
+from google.protobuf.message import Message
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.rpc.wire import version_to
@@ -17,12 +21,48 @@ from synchronizer_server.core import events as ev
 from synchronizer_server.core.roster import LearnerState
 from synchronizer_server.leader.engine import Engine
 from synchronizer_server.leader.heartbeats import remove_learner
-from synchronizer_server.rpc.convert import one_line
+from synchronizer_server.rpc.convert import check_id, one_line
 from synchronizer_server.tasks import shield
 
 logger = logging.getLogger(__name__)
 
 MAX_QUORUM: Final = 100_000
+_MAX_REMEMBERED: Final = 256
+
+type Command = (
+    pb.SetQuorumRequest | pb.DrainLearnerRequest | pb.RollBackFragmentRequest | pb.PromoteRequest
+)
+
+
+class IdempotentRequests:
+    """Runs each request once, and gives a repeated request the same response."""
+
+    def __init__(self) -> None:
+        self._answers: OrderedDict[tuple[type, str], asyncio.Task[Message]] = OrderedDict()
+
+    async def do[R: Command, M: Message](
+        self, work: Callable[[R], Coroutine[Any, Any, M]], request: R
+    ) -> M:
+        """Runs a request, or returns its earlier response. Failures are not remembered.
+
+        The work continues if the caller disconnects.
+
+        Args:
+            work: carries out the request.
+            request: its ``request_id`` is chosen by the caller.
+
+        Raises:
+            DilocoError: MALFORMED for an invalid id; any error of ``work``.
+        """
+        key = (type(request), check_id(request.request_id, "request_id"))
+        task = self._answers.get(key)
+        if task is None or (task.done() and (task.cancelled() or task.exception())):
+            task = asyncio.create_task(work(request))
+            self._answers[key] = task
+            while len(self._answers) > _MAX_REMEMBERED:
+                self._answers.popitem(last=False)
+        answer: Message = await shield(task)
+        return answer  # type: ignore[return-value]
 
 
 async def set_quorum(engine: Engine, request: pb.SetQuorumRequest) -> pb.SetQuorumResponse:

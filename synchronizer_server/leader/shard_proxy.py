@@ -28,9 +28,8 @@ from synchronizer_server.fragments.merger import Merger
 from synchronizer_server.fragments.pending_pushes import PendingPush
 from synchronizer_server.fragments.updates import Update
 from synchronizer_server.leader.term import LeaderTerm
-from synchronizer_server.shards.announcing import RangedPush
 from synchronizer_server.shards.group import Group
-from synchronizer_server.shards.links import ShardLink
+from synchronizer_server.shards.links import RangedPush, ShardLink
 from synchronizer_server.shards.transfer import response_of, responses_of
 
 

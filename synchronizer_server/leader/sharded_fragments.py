@@ -53,9 +53,8 @@ from synchronizer_server.leader.term import LeaderTerm
 from synchronizer_server.merge.flattening import may_skip_flattening
 from synchronizer_server.rpc.stripes import WatchStripes
 from synchronizer_server.runner import completed
-from synchronizer_server.shards.announcing import RangedPush
 from synchronizer_server.shards.group import LOST, RETRY_S, Group, Prepared, Shards
-from synchronizer_server.shards.links import ShardLink
+from synchronizer_server.shards.links import RangedPush, ShardLink
 from synchronizer_server.shards.snapshots import SnapshotTransfer
 from synchronizer_server.store.base import RunDescription
 from synchronizer_server.store.cut import Cut
@@ -340,9 +339,6 @@ class ShardedFragments(Fragments):
     def add(self, transfer: PendingPush, answer: PushResponse, order: pb.AddRange) -> None:
         """See `Fragments`."""
         assert transfer.key.global_step in self._outcomes, "the round has pulled"
-        if transfer.summands is not None:
-            order.summed_weights.extend(transfer.summands.weights)
-            order.summed_norms = transfer.summands.norms.tobytes()
         self.connected().add(self._expected[transfer], order)
         self.forget(transfer)
         transfer.settle(answer)

@@ -77,12 +77,10 @@ class Accumulator:
         method: how to merge.
 
     Attributes:
-        num_contributions: contributions added, those of weight 0 included.
-        total_weight: sum of their weights.
+        total_weight: sum of the weights that were added.
     """
 
     def __init__(self, units: Units, method: MergeMethod) -> None:
-        self.num_contributions = 0
         self.total_weight = 0.0
         self._units = units
         self._method = method
@@ -111,7 +109,6 @@ class Accumulator:
         """
         assert len(vector) == self._units.ends[-1], "validated before"
         assert 0 <= weight < math.inf, "weights come from contribution_weight"
-        self.num_contributions += len(parts) or 1
         if weight == 0:
             return
         self.total_weight += weight

@@ -15,7 +15,7 @@ from decoupled_diloco.v1 import admin_pb2 as pb
 from synchronizer_server.core.election import NO_RECORD, Role
 from synchronizer_server.election.leadership import Leadership
 from synchronizer_server.leader.engine import Engine
-from synchronizer_server.leader.idempotency import IdempotentRequests
+from synchronizer_server.leader.operators import IdempotentRequests
 from synchronizer_server.node.standby import StandbyCopy
 
 logger = logging.getLogger(__name__)

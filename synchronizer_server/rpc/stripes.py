@@ -1,4 +1,4 @@
-"""Joins the extra streams (stripes) of a transfer with its main stream.
+"""Joins the streams of one transfer: stripes with their main stream, and the ends of a lane.
 
 A stripe only carries chunks. The main stream makes every decision, so admission, budgets, deadlines
 and validation do not depend on the number of connections. Stripes end with their main stream.
@@ -7,11 +7,11 @@ and validation do not depend on the number of connections. Stripes end with thei
 import asyncio
 import itertools
 import math
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Hashable, Iterator
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Hashable, Iterator
 from contextlib import aclosing, closing, contextmanager
 from typing import Final
 
-from decoupled_diloco.codecs import Payload
+from decoupled_diloco.codecs import MAX_PARTS, Payload
 from decoupled_diloco.compat.wire import with_flags
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, reach
@@ -27,7 +27,7 @@ from decoupled_diloco.rpc.stripes import (
 from decoupled_diloco.rpc.wire import malformed
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1.shard_pb2 import ReadRequest
-from synchronizer_server.rpc.limits import HELLO_S
+from synchronizer_server.rpc.limits import HELLO_S, StreamLimits, time_limit
 from synchronizer_server.tasks import first_of
 
 MainRequest = pb.WatchRequest | pb.FetchRangeRequest | pb.RecoverHello | ReadRequest
@@ -35,6 +35,10 @@ MainRequest = pb.WatchRequest | pb.FetchRangeRequest | pb.RecoverHello | ReadReq
 OFFER: Final = pb.OfferStripesResponse(
     stripe_offer=with_flags(pb.StripeOffer(max_connections=MAX_CONNECTIONS))
 )
+
+
+_Chunks = asyncio.Queue[pb.RecoverResponse | None]
+_BUFFERED_CHUNKS: Final = 2
 
 
 class Rendezvous[T]:
@@ -279,3 +283,52 @@ class StripedDonations(Rendezvous[tuple[Collector, asyncio.Event]]):
         collector.add(hello.stripe)
         yield pb.RecoverResponse(waiting=pb.Waiting())
         await first_of(collector.read(hello.stripe, requests), ended.wait())
+
+
+class Lanes:
+    """Passes the windows of a recovery from a rank of the donor to a rank of the recipient.
+
+    Between two islands, the inner state travels in lanes, one per pair of ranks, through the shards
+    or through a leader without shards. Inside a site, any two learners use lanes through its
+    relays. Only those two learners know the recovery's random key. Nothing is stored, and a slow
+    recipient slows only its own lane.
+    """
+
+    def __init__(self, limits: StreamLimits) -> None:
+        self._limits = limits
+        self._recipients = Rendezvous[_Chunks]()
+
+    async def serve(
+        self, hello: pb.RecoverHello, requests: AsyncIterator[pb.RecoverRequest], limit_s: float
+    ) -> AsyncGenerator[pb.RecoverResponse]:
+        """Receives a window from a donor, or yields its chunks to a recipient.
+
+        Raises:
+            DilocoError: NO_PROGRESS if either end is silent for ``limit_s`` seconds; MALFORMED;
+                TOO_MANY_STREAMS.
+        """
+        key = hello.window.key, hello.window.number
+        with self._limits.hold("lane", hello.learner_id, 2 * MAX_PARTS):
+            if hello.donor:
+                await self._take(key, requests, limit_s)
+                return
+            with self._recipients.offer(key, chunks := _Chunks(_BUFFERED_CHUNKS)):
+                while (response := await _within(chunks.get(), limit_s)) is not None:
+                    yield response
+
+    async def _take(
+        self, key: tuple[bytes, int], requests: AsyncIterator[pb.RecoverRequest], limit_s: float
+    ) -> None:
+        if (chunks := await self._recipients.find(key, limit_s)) is None:
+            raise DilocoError(Reason.NO_PROGRESS, "no recipient has asked for this window")
+        stream = aiter(requests)
+        while (request := await _within(anext(stream, None), limit_s)) is not None:
+            if request.WhichOneof("kind") != "chunk":
+                raise malformed("only chunks may follow the hello of a window")
+            await _within(chunks.put(pb.RecoverResponse(chunk=request.chunk)), limit_s)
+        await _within(chunks.put(None), limit_s)
+
+
+async def _within[T](work: Awaitable[T], limit_s: float) -> T:
+    async with time_limit(limit_s, f"a window of inner state did not advance for {limit_s:g} s"):
+        return await work

@@ -21,7 +21,7 @@ from synchronizer_server.election.authentication import NONCE_BYTES, signed_stat
 from synchronizer_server.leader import operators
 from synchronizer_server.leader.engine import Engine
 from synchronizer_server.leader.frozen import list_unshared_digests
-from synchronizer_server.leader.idempotency import Command
+from synchronizer_server.leader.operators import Command
 from synchronizer_server.rpc.answers import Rpc, unary
 from synchronizer_server.rpc.convert import MAX_ID_CHARS, check_id
 from synchronizer_server.service.switchboard import Switchboard

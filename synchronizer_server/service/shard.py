@@ -23,10 +23,9 @@ from synchronizer_server.fragments.staging import (
 from synchronizer_server.fragments.updates import Update
 from synchronizer_server.rpc.answers import Context, refuse, streaming, unary
 from synchronizer_server.rpc.convert import check_id
-from synchronizer_server.rpc.lanes import Lanes
 from synchronizer_server.rpc.limits import MAX_STRIPES, StreamLimits
 from synchronizer_server.rpc.refusals import Refusals
-from synchronizer_server.rpc.stripes import OFFER, StripedWatches
+from synchronizer_server.rpc.stripes import OFFER, Lanes, StripedWatches
 from synchronizer_server.shards.ranges import Ranges
 from synchronizer_server.shards.session import Shard, not_connected
 from synchronizer_server.shards.transfer import Incoming, receive_files

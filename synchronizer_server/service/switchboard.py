@@ -17,8 +17,8 @@ from decoupled_diloco.v1 import admin_pb2, shard_pb2_grpc
 from decoupled_diloco.v1 import replication_pb2 as pb
 from decoupled_diloco.v1 import replication_pb2_grpc as rpc
 from synchronizer_server.leader.engine import Engine
-from synchronizer_server.leader.idempotency import IdempotentRequests
 from synchronizer_server.leader.joining import JoinHandler
+from synchronizer_server.leader.operators import IdempotentRequests
 from synchronizer_server.leader.status import status_message
 from synchronizer_server.replication.leader import ReplicationLeader
 from synchronizer_server.rpc.answers import Context, refuse, streaming, unary

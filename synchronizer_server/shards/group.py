@@ -36,10 +36,16 @@ from decoupled_diloco.values.urls import Url
 from decoupled_diloco.values.versions import Version, digest_of_slabs
 from synchronizer_server.fragments.updates import FragmentVersion
 from synchronizer_server.runner import Runner
-from synchronizer_server.shards.announcing import RangedPush
 from synchronizer_server.shards.description import describe_run
 from synchronizer_server.shards.lateness import Lateness
-from synchronizer_server.shards.links import Result, ShardLink, ShardView, error_in
+from synchronizer_server.shards.links import (
+    RangedPush,
+    Result,
+    ShardLink,
+    ShardView,
+    error_in,
+    first_failure,
+)
 from synchronizer_server.shards.transfer import (
     Incoming,
     Outgoing,
@@ -329,24 +335,16 @@ class Group:
 
     async def _results(self, results: Mapping[int, Result]) -> dict[int, pb.ControlResponse]:
         """Waits for a result of each shard, but raises the first failure without waiting."""
-        waiting = set(results.values())
-        while True:
-            for shard, result in results.items():
-                if result.done() and result.result().reason:
-                    raise self._failure(shard, result.result())
-            if not (waiting := {x for x in waiting if not x.done()}):
-                return {shard: result.result() for shard, result in results.items()}
-            await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
+        if (shard := await first_failure(results)) is None:
+            return {shard: result.result() for shard, result in results.items()}
+        if self.lost.done():
+            raise DilocoError(Reason.UNAVAILABLE, self.lost.result().message)
+        raise self._with_remedy(self.links[shard].view.blame(error_in(results[shard].result())))
 
     async def _timed_results(self, results: Mapping[int, Result]) -> dict[int, pb.ControlResponse]:
         """Like `_results`, for a phase of a commit, in which a shard may be slow or stall."""
         with self.lateness.watching(results):
             return await self._results(results)
-
-    def _failure(self, shard: int, response: pb.ControlResponse) -> DilocoError:
-        if self.lost.done():
-            return DilocoError(Reason.UNAVAILABLE, self.lost.result().message)
-        return self._with_remedy(self.links[shard].view.blame(error_in(response)))
 
     def _with_remedy(self, error: DilocoError) -> DilocoError:
         if error.reason not in (Reason.STORE_LOST, Reason.STORE_CORRUPT):

@@ -381,10 +381,10 @@ SHARD_MUTANTS = (
            "if is_open and (round_.accepted or round_.pending):", "if False:"),
     Mutant("a_lost_sum_keeps_its_contributors", f"{CORE}.pushes",
            "        round_.accepted.clear()\n", ""),
-    Mutant("a_push_is_accepted_after_its_first_range", f"{SHARDS}.announcing",
+    Mutant("a_push_is_accepted_after_its_first_range", f"{SHARDS}.links",
            "responses = await self.responses()",
            "responses = [checked(await next(iter(self.results.values())))] * len(self.ranges)",
-           also=((f"{SHARDS}.announcing", "decode_sample(x.sample,", 'decode_sample(b"",'),
+           also=((f"{SHARDS}.links", "decode_sample(x.sample,", 'decode_sample(b"",'),
                  (MERGER, "[0].norms(squares)", "[0].norms(np.resize(squares, "
                   "len(self._units_and_method(fragment)[0]._unit_of)))"))),
     Mutant("squares_are_joined_in_order_of_arrival", GROUP,

@@ -29,7 +29,7 @@ from synchronizer_server.leader.shard_proxy import take_measures
 from synchronizer_server.leader.sites.routing import Batch, RelayedPush, Site
 from synchronizer_server.leader.staging import hold, ranges_at_hub, stage_ranges
 from synchronizer_server.merge.accumulate import Summands
-from synchronizer_server.shards.announcing import RangedPush
+from synchronizer_server.shards.links import RangedPush
 from synchronizer_server.tasks import first_of, shield
 
 logger = logging.getLogger(__name__)
@@ -294,9 +294,11 @@ class _Sum:
         if any(x.released.done() for x in self._pushes):
             return
         if any(type(x) is fx.AcceptPush for x in engine.handle(ev.SumStaged(keys=keys))):
-            transfer.summands = self._summands
-            answer = pb.PushResponse()
-            engine.fragments.add(transfer, answer, AddRange(weight=self._summands.weight))
+            weights, norms = self._summands
+            order = AddRange(
+                weight=self._summands.weight, summed_weights=weights, summed_norms=norms.tobytes()
+            )
+            engine.fragments.add(transfer, pb.PushResponse(), order)
             self._site.bytes_up += num_bytes
             self._site.num_sums += 1
             for key in keys:

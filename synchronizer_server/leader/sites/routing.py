@@ -24,9 +24,8 @@ from synchronizer_server.core.roster import Learner
 from synchronizer_server.fragments.pending_pushes import PendingPush
 from synchronizer_server.leader.term import LeaderTerm
 from synchronizer_server.rpc.limits import counted
-from synchronizer_server.shards.announcing import RangedPush
 from synchronizer_server.shards.description import describe_run
-from synchronizer_server.shards.links import Commands, listen
+from synchronizer_server.shards.links import Commands, RangedPush, listen
 from synchronizer_server.store.run_layout import layout_description
 
 _SETTINGS_OF_RELAYS: Final = (

@@ -7,7 +7,7 @@ import pytest
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.v1 import admin_pb2 as pb
 from decoupled_diloco.v1.admin_pb2 import SetQuorumRequest
-from synchronizer_server.leader.idempotency import IdempotentRequests
+from synchronizer_server.leader.operators import IdempotentRequests
 
 pytestmark = pytest.mark.asyncio
 

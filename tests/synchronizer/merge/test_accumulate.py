@@ -259,7 +259,6 @@ def test_merged_weight_is_the_sum_of_the_accepted_weights() -> None:
     accumulator = Accumulator(units_of(PIECES, Granularity.TENSOR), MergeMethod.RDA)
     for vector, weight in zip(random_vectors(4), [2.0, 0.0, 1e12, 0.125], strict=True):
         accumulator.add(vector.numpy(), weight)
-    assert accumulator.num_contributions == 4
     assert accumulator.total_weight == 2.0 + 0.0 + 1e12 + 0.125
 
 
