@@ -280,9 +280,10 @@ async def test_learner_with_only_forward_passes_is_named_and_not_stalled():
 )
 async def test_a_learner_that_closes_its_stream_is_lost_only_if_it_does_not_leave(then, fault):
     events = []
-    settings = make_settings(num_learners=2, quorum=1)
+    settings = make_settings(num_learners=2, quorum=2, grace=False)
     async with serving(settings=settings, on_event=lambda *x: events.append(x)) as fleet:
         a, b = await fleet.seeded("a", "b")
+        await merge(fleet, {a: 2.4, b: 2.4}, 1)
         b.hang_up()
         await until(lambda: taking_part(fleet) == ["a"])
         await merge(fleet, {a: 2.4}, 1)
@@ -294,7 +295,7 @@ async def test_a_learner_that_closes_its_stream_is_lost_only_if_it_does_not_leav
         if then != "returns":
             await merge(fleet, {a: 2.4}, 1)
         faults = [x["text"] for kind, x in events if kind == "fault" and x["text"].startswith("b ")]
-        assert faults == [f"b {fault} at global step {int(then == 'leaves')}"]
+        assert faults == [f"b {fault} at global step {2 if then == 'leaves' else 1}"]
 
 
 async def test_warnings_are_bounded_in_length_number_and_journal():
