@@ -26,8 +26,8 @@ import click
 from benchmarks.harness.polling import wait_for
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.v1.tape_pb2 import TapeFrame, TapeRound
-from diloco_fleet.chaos.process.own_fleet import OwnFleet, resolve_shape
-from diloco_fleet.chaos.scenario import FleetShape
+from diloco_fleet.chaos.process.own_fleet import ProcessInjector
+from diloco_fleet.chaos.scenario import FleetShape, Hypothesis, Scenario
 from diloco_fleet.replay.run import hash_of
 from diloco_fleet.replay.stats import stats_of
 from synchronizer_server.store.disk import DiskStore
@@ -35,7 +35,7 @@ from synchronizer_server.tape.frames import PREAMBLE, Framer
 from synchronizer_server.tape.reader import Tape
 
 ROOT = Path(__file__).parents[2]
-RUN_ID = "replay"
+RUN_ID = "run"
 PATIENCE_S = 600.0
 MOST_COST = 0.01
 COST_PRESET = "medium"
@@ -53,7 +53,7 @@ if "synchronizer_server.cli" in sys.orig_argv:
 """
 
 
-def rounds_of(fleet: OwnFleet) -> list[TapeRound]:
+def rounds_of(fleet: ProcessInjector) -> list[TapeRound]:
     try:
         return [x.round for x in Tape(fleet.files.store / "tape") if x.HasField("round")]
     except DilocoError as error:
@@ -62,7 +62,7 @@ def rounds_of(fleet: OwnFleet) -> list[TapeRound]:
         return []
 
 
-def go_on(fleet: OwnFleet, num_processes: int, num_rounds: int) -> int:
+def go_on(fleet: ProcessInjector, num_processes: int, num_rounds: int) -> int:
     """Waits until so many processes have contributed, then for so many rounds; returns all."""
 
     def wait(condition: Callable[[list[TapeRound]], bool]) -> int:
@@ -79,8 +79,8 @@ def go_on(fleet: OwnFleet, num_processes: int, num_rounds: int) -> int:
     return wait(lambda xs: len(xs) >= begun + num_rounds)
 
 
-def start(folder: Path, learners: int, preset: str, **fleet: object) -> OwnFleet:
-    """Starts a fleet whose synchronizer times its tape."""
+def start(folder: Path, learners: int, preset: str, **fleet: object) -> ProcessInjector:
+    """Returns a fleet whose synchronizer times its tape. Entering it starts it."""
     settings: dict[str, dict[str, object]] = {
         "run": {"recipe": "classic", "data_mode": "shards"},
         "trainer": {"preset": preset, "sequence_length": 32, "batch_size": 2},
@@ -89,22 +89,22 @@ def start(folder: Path, learners: int, preset: str, **fleet: object) -> OwnFleet
     (folder / "sitecustomize.py").write_text(_MEASURES)
     path = os.pathsep.join(filter(None, [str(folder), str(ROOT), os.environ.get("PYTHONPATH")]))
     shape = FleetShape(learners=learners, standby=False, settings=settings)
-    resolved = resolve_shape(shape, RUN_ID, {})
-    return OwnFleet(
-        folder / "run", resolved, faults=lambda _: {"PYTHONPATH": path}, disks=False, echo=print
-    )
+    steady = Hypothesis(rounds_lost=0)
+    scenario = Scenario(name=RUN_ID, about="", duration_s=1, faults=(), steady=steady, fleet=shape)
+    environ = {name: x for name, x in os.environ.items() if not name.startswith("DILOCO_")}
+    return ProcessInjector(scenario, folder / RUN_ID, environ | {"PYTHONPATH": path}, print)
 
 
 def live(folder: Path, num_rounds: int, pace: float) -> str:
     """Runs the disturbed fleet; returns the hash of the parameters in its store."""
-    with closing(start(folder, 4, "tiny", pace=pace, slow_learner=["3:0.4"])) as fleet:
+    with start(folder, 4, "tiny", pace=pace, slow_learner=["3:0.4"]) as fleet:
         for victim, num_processes in (("learner-1", 4), ("synchronizer", 5), ("learner-2", 5)):
             print(f"after {go_on(fleet, num_processes, num_rounds)} rounds: kill -9 {victim}")
-            pid = fleet.pids()[victim]
+            pid = fleet.pids().get(victim)
             assert pid is not None, f"{victim} has ended by itself"
             os.kill(pid, signal.SIGKILL)
         go_on(fleet, 6, num_rounds)
-        fleet.drain(lambda: 0)
+        fleet.settle()
     with closing(DiskStore(fleet.files.store, RUN_ID)) as store:
         loaded = store.load()
     assert loaded is not None, "rounds were merged"
@@ -158,9 +158,9 @@ def cost(folder: Path) -> float:
     """Runs a fleet; prints and returns the tape's share of the synchronizer's processor time."""
     print(f"\ntwo learners train the preset {COST_PRESET}")
     folder.mkdir()
-    with closing(start(folder, 2, COST_PRESET)) as fleet:
+    with start(folder, 2, COST_PRESET) as fleet:
         go_on(fleet, 2, COST_ROUNDS)
-        fleet.drain(lambda: 0)
+        fleet.settle()
     found = json.loads((folder / "cost.json").read_text())
     stats = stats_of(Tape(folder / "run"))
     tape_s = sum(found["tape_s"].values())

@@ -33,11 +33,10 @@ import torch
 from decoupled_diloco.errors import EXIT_TERMINATED
 from decoupled_diloco.telemetry.records import Evaluation
 from diloco_fleet.chaos.judge import Verdict
-from diloco_fleet.chaos.process.injector import ProcessInjector
+from diloco_fleet.chaos.process.own_fleet import ProcessInjector
 from diloco_fleet.chaos.result import Result, write_result
 from diloco_fleet.chaos.runner import Interruption, Runtime, run_scenario
 from diloco_fleet.chaos.scenario import Fault, FaultKind, FleetShape, Hypothesis, Scenario
-from diloco_fleet.chaos.schedule import draw_schedule
 from diloco_fleet.chaos.timeline import write_timeline
 from diloco_fleet.report.records import RunMetrics
 
@@ -89,11 +88,10 @@ def kills(mtbf_s: float) -> Fault:
 def play(
     folder: Path, chosen: Scenario, seed: int, interruption: Interruption
 ) -> tuple[Result, RunMetrics]:
-    schedule = draw_schedule(chosen, seed)
     runtime = Runtime(echo=lambda line: print(f"  {line}"), interruption=interruption)
-    injector = ProcessInjector(chosen, schedule, folder, os.environ, lambda _: None)
+    injector = ProcessInjector(chosen, folder, os.environ, lambda _: None, seed=seed)
     with injector:
-        result, metrics = run_scenario(chosen, schedule, injector, runtime, seed=seed)
+        result, metrics = run_scenario(chosen, injector, runtime, seed=seed)
     write_result(folder, result)
     write_timeline(folder, result, metrics)
     if result.verdict is Verdict.INTERRUPTED:

@@ -14,7 +14,7 @@ from benchmarks.soak.samples import Audit, audit, read_logs
 from benchmarks.soak.usage import growing
 from decoupled_diloco.values.data_sources import DataSource
 from diloco_fleet.chaos.injector import refuse_impossible
-from diloco_fleet.chaos.process.injector import ProcessInjector
+from diloco_fleet.chaos.process.own_fleet import ProcessInjector
 from diloco_fleet.chaos.scenario_file import load_scenario
 from learner_client.data.order import make_order
 from synchronizer_server.core.data.records import DataRange, SourceRecord
@@ -33,7 +33,7 @@ def test_every_minute_has_one_fault_and_every_fault_has_its_turn(tmp_path):
 def test_the_disturbed_fleet_can_have_every_fault_and_has_the_settings_of_its_twin(tmp_path):
     (tmp_path / "soak.toml").write_text(scenario_text(3600, 60, seed=1) + fleet_tables())
     scenario = load_scenario(str(tmp_path / "soak.toml"))
-    refuse_impossible(ProcessInjector(scenario, (), tmp_path, {}, print, command=["a"]), scenario)
+    refuse_impossible(ProcessInjector(scenario, tmp_path, {}, print, command=["a"]), scenario)
     assert scenario.fleet.settings == SETTINGS
 
 

@@ -13,14 +13,7 @@ from diloco_fleet.chaos.record import Record
 from diloco_fleet.chaos.sample import FleetProgress, Sample, advance, begin
 from diloco_fleet.chaos.scenario import OF_REDIS, Fault, FaultKind, Scenario
 from diloco_fleet.chaos.schedule import Injection
-from diloco_fleet.chaos.targets import (
-    DONOR,
-    REST,
-    is_learner,
-    is_relay,
-    resolve_groups,
-    resolve_target,
-)
+from diloco_fleet.chaos.targets import DONOR, REST, is_learner, is_relay, resolve_groups
 from diloco_fleet.run_files import is_synchronizer
 
 
@@ -35,20 +28,15 @@ class Phase(StrEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Begin:
-    """Injects a fault now, into one group of targets, or between two for a partition."""
+    """Injects a fault into one group of targets, or between two for a partition.
+
+    A fault at a point is only armed. Its target is a glob, and a process that matches it injects
+    the fault when it gets there.
+    """
 
     number: int
     fault: Fault
     groups: tuple[tuple[str, ...], ...]
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Arm:
-    """Arms a fault point. A process that matches the glob injects the fault when it gets there."""
-
-    number: int
-    fault: Fault
-    process: str
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -58,7 +46,7 @@ class Heal:
     number: int
 
 
-Action = Begin | Arm | Heal
+Action = Begin | Heal
 
 
 @dataclass(slots=True, kw_only=True)
@@ -125,8 +113,7 @@ class Conductor:
         if self._when_steady is not None:
             # A missing process has exited, but is not counted as a restart yet.
             ends.update(self._when_steady.sample.running - self._seen.sample.running)
-        counts = {name: count - planned[name] for name, count in ends.items()}
-        return {name: count for name, count in counts.items() if count > 0}
+        return ends - planned
 
     @property
     def awaited(self) -> str:
@@ -167,19 +154,11 @@ class Conductor:
         elif self.phase is Phase.SETTLING:
             # A process may have reached a fault point just before it was disarmed.
             actions = self._heal_all()
-            self._settle()
-            actions += self._heal_all() if self.is_over else []
+            is_late = self._now - self._settling_s > self.scenario.settle_s
+            if is_late or not any(record.is_pending for record in self.records):
+                self.phase = Phase.OVER
+                actions += self._heal_all()
         return actions
-
-    def delayed(self, number: int, seconds: float) -> None:
-        """Records that a partition took effect some time after it was due, so it ends later too."""
-        record = self.records[number]
-        if record.fault.fault is FaultKind.PARTITION and record.began_s is not None:
-            record.began_s += seconds
-
-    def failed(self, number: int, problem: str) -> None:
-        """Records that a fault could not be injected or healed."""
-        self.records[number].problem = problem
 
     def stop(self, why: str) -> list[Action]:
         """Ends the scenario and returns the actions that heal every fault."""
@@ -207,13 +186,11 @@ class Conductor:
     # -- steady state -----------------------------------------------------------------------------
 
     def _steady(self, at_s: float) -> None:
-        lacks = self._why_not_steady
-        if not lacks:
+        if not (lacks := self._why_not_steady):
             self.phase = Phase.INJECTING
             self.zero_s = at_s
             self._when_steady = self._seen
-            return
-        if at_s - self._started_s > self.scenario.ready_s:
+        elif at_s - self._started_s > self.scenario.ready_s:
             self.stop(f"no steady state within {self.scenario.ready_s:g} s: {lacks}")
 
     @property
@@ -247,30 +224,21 @@ class Conductor:
                     self._due.add(injection.number)
                 if injection.number not in self._due:
                     continue
-            if action := self._arm(record) if fault.at_point else self._begin(record):
+            if action := self._begin(record):
                 actions.append(action)
         return actions
 
     def _begin(self, record: Record) -> Begin | None:
+        """Returns the action, or notes in the record why it must wait."""
         groups = self._groups(record)
-        why = self._why_postponed(record.fault, record.target_text, groups)
-        if why:
+        if why := self._why_postponed(record, groups):
             record.held = why
             return None
-        record.begin(groups, self._now, self._seen)
+        if record.fault.at_point:
+            self._armed.add(record.injection.number)
+        else:
+            record.begin(groups, self._now, self._seen)
         return Begin(number=record.injection.number, fault=record.fault, groups=groups)
-
-    def _arm(self, record: Record) -> Arm | None:
-        fault = record.fault
-        leader = self._seen.sample.leader
-        pick = record.injection.pick
-        found = resolve_target(fault.who, self._available(), leader, pick)
-        if not found and fault.who != DONOR:
-            record.held = f"no target available: {fault.who}"
-            return None
-        self._armed.add(record.injection.number)
-        process = "learner-*" if fault.who == DONOR else found[0]
-        return Arm(number=record.injection.number, fault=fault, process=process)
 
     def _available(self) -> frozenset[str]:
         """Returns the running processes that have recovered from every fault."""
@@ -279,19 +247,18 @@ class Conductor:
 
     def _groups(self, record: Record) -> tuple[tuple[str, ...], ...]:
         fault = record.fault
-        pick = record.injection.pick
         if fault.fault in OF_REDIS:
-            return (("redis",),)
-        if not fault.targets:
-            return ()
-        wanted = fault.groups or ((fault.who,),)
-        groups = resolve_groups(wanted, self._available(), self._seen.sample.leader, pick)
+            return fault.groups
+        if fault.who == DONOR:
+            return (("learner-*",),)
+        leader = self._seen.sample.leader
+        groups = resolve_groups(fault.groups, self._available(), leader, record.injection.pick)
         if fault.fault is FaultKind.DRAIN:
             groups = tuple(self._with_neighbours(group) for group in groups)
         named = {name for group in groups for name in group}
         return tuple(
-            tuple(sorted(self.names - named)) if wanted[index] == (REST,) else group
-            for index, group in enumerate(groups)
+            tuple(sorted(self.names - named)) if wanted == (REST,) else group
+            for wanted, group in zip(fault.groups, groups, strict=True)
         )
 
     def _with_neighbours(self, names: Sequence[str]) -> tuple[str, ...]:
@@ -301,17 +268,16 @@ class Conductor:
         others = {name for name, node in nodes.items() if node in emptied}
         return tuple(sorted(others.union(names)))
 
-    def _why_postponed(
-        self, fault: Fault, target_text: str, groups: tuple[tuple[str, ...], ...]
-    ) -> str:
+    def _why_postponed(self, record: Record, groups: tuple[tuple[str, ...], ...]) -> str:
         """Returns why an injection must wait; empty if it can begin.
 
         The fleet guarantees to survive only one synchronizer, shard or Redis fault at a time.
         """
-        if not groups:
-            return ""
+        fault = record.fault
         if not all(groups):
-            return f"no target available: {target_text}"
+            return f"no target available: {record.target_text}"
+        if not groups or fault.at_point:
+            return ""
         num_left = sum(map(is_learner, self._available().difference(groups[0])))
         if num_left < fault.spare:
             return f"only {num_left} learners would keep training, but spare is {fault.spare}"
@@ -324,30 +290,17 @@ class Conductor:
         return ""
 
     def _heal_due(self) -> list[Action]:
-        due = []
-        for record in self._open():
-            assert record.began_s is not None, "open"
-            if self._now >= record.began_s + (record.fault.duration_s or 0.0):
-                due.append(self._heal(record))
-        return due
+        return [self._heal(record) for record in self.records if record.is_due(self._now)]
 
     def _heal_all(self) -> list[Action]:
         waiting = [number for number in self._armed if self.records[number].began_s is None]
-        dead = [
-            name
-            for x in self.records
-            if x.is_pending and x.terminated_targets
-            for name in x.affected
-        ]
-        if not self.is_over and any(map(is_learner, dead)):
+        dead = (x.affected for x in self.records if x.is_pending and x.terminated_targets)
+        if not self.is_over and any(is_learner(name) for names in dead for name in names):
             # Keep donor faults armed: the killed learner may restart after the scenario's end.
             waiting = [number for number in waiting if self.records[number].fault.who != DONOR]
         self._armed.difference_update(waiting)
         disarmed: list[Action] = [Heal(number=number) for number in sorted(waiting)]
-        return [*disarmed, *(self._heal(record) for record in self._open())]
-
-    def _open(self) -> list[Record]:
-        return [record for record in self.records if record.is_open]
+        return [*disarmed, *(self._heal(record) for record in self.records if record.is_open)]
 
     def _heal(self, record: Record) -> Action:
         record.heal(self._now, self._seen)
@@ -361,12 +314,7 @@ class Conductor:
         for number, name in seen.sample.triggered.items():
             if self.records[number].began_s is None:
                 self.records[number].begin(((name,),), self._now, seen)
-        targeted = {
-            name
-            for x in self.records
-            if x.is_pending
-            for name in x.affected | x.cut_off_from_leader
-        }
+        targeted = {name for x in self.records if x.is_pending for name in x.disturbed}
         for record in self.records:
             record.watch(self._now, seen, targeted)
         if seen.sample.leader is not None:
@@ -375,12 +323,8 @@ class Conductor:
     def _watch_others(self) -> None:
         """Tracks expiry and heartbeat gaps of learners not killed, frozen or partitioned."""
         gentle = {FaultKind.LATENCY, FaultKind.BANDWIDTH, FaultKind.LOSS, FaultKind.CLOCK_SKEW}
-        rough = {
-            name
-            for record in self.records
-            if record.began_s is not None and record.fault.fault not in gentle
-            for name in record.affected | record.cut_off_from_leader
-        }
+        begun = (x for x in self.records if x.began_s is not None)
+        rough = {name for x in begun if x.fault.fault not in gentle for name in x.disturbed}
         for name, learner in self._seen.sample.learners.items():
             if name in rough:
                 continue
@@ -388,11 +332,6 @@ class Conductor:
                 self.expired.add(name)
             if learner.state in {"live", "disconnected"}:
                 self.longest_silence_s = max(self.longest_silence_s, learner.silent_s)
-
-    def _settle(self) -> None:
-        recovered = not any(record.is_pending for record in self.records)
-        if recovered or self._now - self._settling_s > self.scenario.settle_s:
-            self.phase = Phase.OVER
 
     def _abort_if_due(self) -> list[Action]:
         abort = self.scenario.abort

@@ -10,6 +10,7 @@ from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason
 from diloco_fleet.chaos import pidfd
+from diloco_fleet.chaos.undo import impossible
 
 _PROCESSES: Final = Path("/proc")
 _COMMAND_S: Final = 20.0
@@ -31,15 +32,24 @@ class Host:
             return "it needs root on the host of the engine"
         if not probe:
             return ""
-        why = self.missing("nsenter", "unshare", "tc", "ip")
-        if why:
+        if why := self.missing("nsenter", "unshare", "tc", "ip"):
             return why
+        lacking = f"the kernel of the host has no {probe[0]} (sch_{probe[0]}): "
+        return self.trial("tc", "qdisc", "add", "dev", "lo", "root", *probe, lacking=lacking)
+
+    def trial(self, *command: str, lacking: str = "") -> str:
+        """Runs a program in a new network namespace, and returns why it failed, if it did.
+
+        The message names a missing capability, and otherwise begins with ``lacking``.
+        """
         try:
-            self.run("unshare", "--net", "tc", "qdisc", "add", "dev", "lo", "root", *probe)
+            self.run("unshare", "--net", *command)
         except DilocoError as error:
-            kind = probe[0]
-            lacking = f"the kernel of the host has no {kind} (sch_{kind}): {error.message}"
-            return missing_right(error) or lacking
+            if "unshare failed" in error.message:
+                lacking = "SYS_ADMIN is missing: "
+            elif "not permitted" in error.message or "Permission denied" in error.message:
+                lacking = "NET_ADMIN is missing: "
+            return lacking + error.message
         return ""
 
     def missing(self, *programs: str) -> str:
@@ -75,21 +85,14 @@ class Host:
             DilocoError: TARGET_NOT_FOUND, FAULT_IMPOSSIBLE without permission.
         """
         try:
-            descriptor = pidfd.open_process(pid)
-            try:
-                if not self.owns(pid, container_id):
-                    raise ProcessLookupError
-                pidfd.send_signal(descriptor, number)
-            finally:
-                os.close(descriptor)
+            with pidfd.opened(pid, lambda: self.owns(pid, container_id)) as process:
+                pidfd.send_signal(process, number)
         except ProcessLookupError as error:
             raise DilocoError(
                 Reason.TARGET_NOT_FOUND, f"process {pid} is not in the container on this machine"
             ) from error
         except PermissionError as error:
-            raise DilocoError(
-                Reason.FAULT_IMPOSSIBLE, f"no permission to signal process {pid} of a container"
-            ) from error
+            raise impossible(f"no permission to signal process {pid} of a container") from error
 
     def run(self, *command: str) -> str:
         """Runs a program and returns its standard output.
@@ -102,17 +105,8 @@ class Host:
                 command, capture_output=True, text=True, check=False, timeout=_COMMAND_S
             )
         except (OSError, subprocess.TimeoutExpired) as error:
-            raise DilocoError(Reason.FAULT_IMPOSSIBLE, f"{command[0]}: {error}") from error
+            raise impossible(f"{command[0]}: {error}") from error
         if done.returncode != 0:
             output = " ".join(done.stderr.split()) or f"exit code {done.returncode}"
-            raise DilocoError(Reason.FAULT_IMPOSSIBLE, f"{command[0]}: {output}")
+            raise impossible(f"{command[0]}: {output}")
         return done.stdout
-
-
-def missing_right(error: DilocoError) -> str:
-    """Names the capability that a program lacked; empty if it failed for another reason."""
-    if "unshare failed" in error.message:
-        return f"SYS_ADMIN is missing: {error.message}"
-    if "not permitted" in error.message or "Permission denied" in error.message:
-        return f"NET_ADMIN is missing: {error.message}"
-    return ""

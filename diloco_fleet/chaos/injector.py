@@ -6,11 +6,11 @@ from typing import ClassVar, Self
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.rpc.settings_proto import settings_from_proto
-from diloco_fleet.chaos.conductor import Arm, Begin
+from diloco_fleet.chaos.conductor import Begin
 from diloco_fleet.chaos.sample import Sample
-from diloco_fleet.chaos.scenario import OF_REDIS, Fault, Scenario
-from diloco_fleet.chaos.targets import REDIS, REST, check_exists
-from diloco_fleet.chaos.undo import Undo
+from diloco_fleet.chaos.scenario import Fault, Scenario
+from diloco_fleet.chaos.targets import REST, check_exists
+from diloco_fleet.chaos.undo import ActiveFault
 from diloco_fleet.chaos.watch import Watch
 from diloco_fleet.report.records import RunMetrics
 
@@ -23,12 +23,14 @@ class Injector(ABC):
 
     Attributes:
         name: the value of ``--injector`` that selects it.
+        names: the names of all processes, running or not. They are known before entering.
     """
 
     name: ClassVar[str]
+    names: frozenset[str]
 
     def __init__(self) -> None:
-        self._undo = Undo()
+        self._active: dict[int, ActiveFault] = {}
         self._stack = ExitStack()
 
     @abstractmethod
@@ -41,10 +43,6 @@ class Injector(ABC):
         Raises:
             UsageError: names what is missing and how to get it.
         """
-
-    @abstractmethod
-    def names(self) -> frozenset[str]:
-        """Returns the names of all processes, running or not. Works before entering."""
 
     @abstractmethod
     def _reach_fleet(self) -> Watch:
@@ -76,32 +74,36 @@ class Injector(ABC):
         """Returns the fleet's current state without blocking for long."""
 
     @abstractmethod
+    def _inject(self, action: Begin, active: ActiveFault) -> None:
+        """Makes the changes of a fault that `refusal` has accepted."""
+
     def begin(self, action: Begin) -> None:
-        """Injects a fault.
+        """Injects a fault, or arms the fault point at which a process injects it into itself.
 
         Raises:
             DilocoError: the injection failed.
         """
+        self._inject(action, self._active.setdefault(action.number, ActiveFault()))
 
-    def arm(self, action: Arm) -> None:
-        """Arms a fault point, at which a process injects the fault into itself.
-
-        Raises:
-            DilocoError: the point cannot be armed. Containers and pods have none.
-        """
-        raise DilocoError(Reason.FAULT_IMPOSSIBLE, self.refusal(action.fault))
-
-    @abstractmethod
     def heal(self, number: int) -> None:
         """Heals the injection with the given number.
 
         Raises:
-            DilocoError: the fault cannot be healed.
+            DilocoError: the fault cannot be healed, or it was not in force as planned.
         """
+        if number in self._active:
+            self._active[number].undo()
+            self._active.pop(number).check()
 
     def heal_all(self) -> list[str]:
         """Heals all remaining faults and returns a message for each failure."""
-        return self._undo.heal_all()
+        unhealed = []
+        for number in sorted(self._active, reverse=True):
+            try:
+                self._active[number].undo()
+            except DilocoError as error:
+                unhealed.append(f"injection {number}: {error.message}")
+        return unhealed
 
     def settle(self) -> None:  # noqa: B027 - a fleet that ran before is left running
         """Stops a fleet that was started for the scenario, and waits for it to exit."""
@@ -125,17 +127,12 @@ def refuse_impossible(injector: Injector, scenario: Scenario) -> None:
     Raises:
         UsageError: FAULT_IMPOSSIBLE with the reason, TARGET_NOT_FOUND.
     """
-    names = injector.names()
     for fault in scenario.faults:
         where = f"scenario {scenario.name}, fault {fault.fault}"
-        why = injector.refusal(fault)
-        if why:
+        if why := injector.refusal(fault):
             raise UsageError(
                 Reason.FAULT_IMPOSSIBLE, f"{where}: injector {injector.name} cannot do it: {why}"
             )
-        wanted = list(fault.targets)
-        if fault.fault in OF_REDIS:
-            wanted.append(REDIS)
-        for target in wanted:
+        for target in fault.targets:
             if target != REST:
-                check_exists(target, names, where)
+                check_exists(target, injector.names, where)

@@ -4,7 +4,6 @@ import math
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from enum import StrEnum
-from types import MappingProxyType
 from typing import Final
 
 from decoupled_diloco.errors import Reason
@@ -173,39 +172,26 @@ def check_evidence(conductor: Conductor, figures: Figures) -> list[Check]:
     recorded steps, or a lost round that only that learner applied would go unnoticed.
     """
     num_learners = sum(map(is_learner, conductor.names))
-    num_records = len(conductor.records)
+    merges = conductor.merges
     num_rounds = figures.rounds or 0
-    num_injected = sum(record.happened for record in conductor.records)
     checks = [
-        Check(
-            name="rounds",
-            wanted=f"metrics record at least half of the {conductor.merges} observed",
-            found=str(num_rounds),
-            holds=num_rounds > 0 and 2 * num_rounds >= conductor.merges,
-        ),
-        Check(
-            name="tokens",
-            wanted="metrics record at least 1",
-            found=str(figures.tokens or 0),
-            holds=bool(figures.tokens),
-        ),
-        Check(
-            name="learners",
-            wanted=f"metrics record steps of all {num_learners}",
-            found=str(figures.learners or 0),
-            holds=(figures.learners or 0) >= num_learners,
-        ),
+        Check(name=name, wanted=f"metrics record {wanted}", found=str(found), holds=found >= least)
+        for name, wanted, found, least in (
+            ("rounds", f"at least half of the {merges} observed", num_rounds, max(merges / 2, 1)),
+            ("tokens", "at least 1", figures.tokens or 0, 1),
+            ("learners", f"steps of all {num_learners}", figures.learners or 0, num_learners),
+        )
     ]
     if conductor.scenario.faults:
-        found = f"{num_injected} of {num_records}"
+        num_injected = sum(record.happened for record in conductor.records)
+        share = f"{num_injected} of {len(conductor.records)}"
         checks.append(
-            Check(name="strikes", wanted="at least 1", found=found, holds=num_injected > 0)
+            Check(name="strikes", wanted="at least 1", found=share, holds=num_injected > 0)
         )
     return checks
 
 
 _AT_LEAST: Final = frozenset({"uptime", "goodput", "participation"})
-_UNITS: Final[Mapping[str, str]] = MappingProxyType({"without_merging_s": " s", "silent_s": " s"})
 _ROUNDING: Final = 1e-9
 _LEAST_SHARE: Final = 0.5
 """A fault must last at least this share of its planned duration to count."""
@@ -216,16 +202,14 @@ def check_hypothesis(steady: Hypothesis, found: Mapping[str, float | None]) -> l
     checks = []
     for name, bound in steady.asked.items():
         value = found[name]
-        unit = _UNITS.get(name, "")
+        unit = " s" if name.endswith("_s") else ""
+        wanted = f"at most {bound:g}{unit}"
+        holds = value is not None and value <= bound
         if name in _AT_LEAST:
             wanted = f"at least {bound:g}"
             holds = value is not None and value >= bound - _ROUNDING
         elif name == "measured_h":
             wanted = f"within {bound:g} of its setting"
-            holds = value is not None and value <= bound
-        else:
-            wanted = f"at most {bound:g}{unit}"
-            holds = value is not None and value <= bound
         shown = "unknown" if value is None else f"{value:.4g}{unit}"
         checks.append(Check(name=name, wanted=wanted, found=shown, holds=holds))
     return checks
@@ -241,7 +225,7 @@ def check_injection(record: Record, end_s: float) -> Check:
         end_s: the scenario's end, at which all faults are healed, in seconds since the steady
             state.
     """
-    name = f"{record.fault.fault} {record.injection.number}"
+    name = record.name
     bound_s = record.fault.recovery_s
     wanted = f"recovers within {bound_s:g} s"
     if record.problem:
@@ -250,9 +234,13 @@ def check_injection(record: Record, end_s: float) -> Check:
         why = record.held or (f"no {record.fault.on}" if record.fault.on else "the scenario ended")
         by_chance = record.fault.mtbf_s is not None
         return Check(name=name, wanted="happens", found=f"did not: {why}", holds=by_chance)
-    short = _cut_short(record, end_s)
-    if short:
-        return Check(name=name, wanted="lasts", found=short, holds=False)
+    # Only a fault at a fixed time has a planned length: any other may begin just before the end.
+    if record.fault.at_s and record.fault.duration_s is not None and record.healed_s is not None:
+        lasted_s = record.healed_s - record.began_s
+        planned_s = min(record.fault.duration_s, end_s - record.injection.at_s)
+        if lasted_s < _LEAST_SHARE * planned_s:
+            short = f"{lasted_s:.1f} s of {planned_s:.1f} s: {record.held or 'it was healed early'}"
+            return Check(name=name, wanted="lasts", found=short, holds=False)
     recovery_s = record.recovery_s
     if recovery_s is None:
         return Check(name=name, wanted=wanted, found="not recovered", holds=False)
@@ -269,25 +257,11 @@ def check_resuming(record: Record) -> Check | None:
     if lasted_s <= bound_s:
         found = f"unknown, because the fault lasted only {lasted_s:.1f} s"
     return Check(
-        name=f"merging during {record.fault.fault} {record.injection.number}",
+        name=f"merging during {record.name}",
         wanted=f"stops for at most {bound_s:g} s",
         found=found,
         holds=record.stalled_s <= bound_s < lasted_s,
     )
-
-
-def _cut_short(record: Record, end_s: float) -> str:
-    """Describes a fault that lasted too short a time to count; empty if it lasted enough."""
-    fault = record.fault
-    began_s = record.began_s
-    healed_s = record.healed_s
-    if not fault.at_s or fault.duration_s is None or began_s is None or healed_s is None:
-        return ""
-    lasted_s = healed_s - began_s
-    planned_s = min(fault.duration_s, end_s - record.injection.at_s)
-    if lasted_s >= _LEAST_SHARE * planned_s:
-        return ""
-    return f"{lasted_s:.1f} s of {planned_s:.1f} s: {record.held or 'it was healed early'}"
 
 
 def decide(checks: Sequence[Check], *, stopped: str, interrupted: bool) -> Verdict:

@@ -11,7 +11,8 @@ import os
 import signal
 import subprocess
 import sys
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from typing import Final
 
 # The numbers are the same on x86-64 and aarch64.
@@ -72,6 +73,23 @@ class Frozen:
 def open_process(pid: int) -> int:
     """Like ``os.pidfd_open``. Raises ``ProcessLookupError`` if the process is gone."""
     return _syscall(_OPEN, pid, 0)
+
+
+@contextmanager
+def opened(pid: int, is_meant: Callable[[], bool]) -> Iterator[int]:
+    """Yields a pidfd. Signals sent through it never reach a process that reused the pid.
+
+    Raises:
+        ProcessLookupError: the process is gone, or ``is_meant`` finds another one under its pid.
+    """
+    process = open_process(pid)
+    try:
+        # The pid cannot go to another process while the descriptor is open and it is alive.
+        if not is_meant():
+            raise ProcessLookupError(pid)
+        yield process
+    finally:
+        os.close(process)
 
 
 def send_signal(process: int, number: int) -> None:

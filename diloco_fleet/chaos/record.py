@@ -23,27 +23,6 @@ _FOR_GOOD: Final = frozenset({"left", "drained"})
 
 
 @dataclass(slots=True, kw_only=True)
-class _Baseline:
-    """The state before a fault, which the fleet must regain or exceed.
-
-    Attributes:
-        seen: the fleet when the fault began.
-        is_stale: whether rounds from before the fault may still be missing from the counts.
-    """
-
-    seen: FleetProgress
-    contributions: dict[str, int]
-    merges: int
-    is_stale: bool
-    renewed: set[str] = field(default_factory=set)
-
-    def count_from(self, seen: FleetProgress) -> None:
-        """Leaves the progress so far out of the recovery."""
-        self.contributions = dict(seen.contributions)
-        self.merges = seen.merges
-
-
-@dataclass(slots=True, kw_only=True)
 class Record:
     """The outcome of one injection.
 
@@ -77,12 +56,24 @@ class Record:
     stalled_s: float = 0.0
     held: str = ""
     problem: str = ""
-    _baseline: _Baseline | None = None
+    _before: FleetProgress | None = None
+    """The baseline: the fleet when the fault began, which it must regain."""
+    _counted_from: FleetProgress | None = None
+    """Progress up to here does not count as recovery."""
+    _is_stale: bool = False
+    """Whether rounds from before the fault may still be missing from the counts."""
+    _rejoined: dict[str, int] = field(default_factory=dict)
+    """The contributions that each learner had when its new incarnation was first seen."""
 
     @property
     def target_text(self) -> str:
         """The planned target, as the scenario names it."""
         return self.fault.who or " from ".join(self.fault.between)
+
+    @property
+    def name(self) -> str:
+        """The injection's name in a result, such as ``kill 3``."""
+        return f"{self.fault.fault} {self.injection.number}"
 
     @property
     def affected(self) -> frozenset[str]:
@@ -97,14 +88,13 @@ class Record:
         return self.recovered_s - self.healed_s
 
     @property
-    def cut_off_from_leader(self) -> frozenset[str]:
-        """The other processes that the fault partitioned from the leader."""
-        others = self.targets[1:] if self._hits_leader else ()
-        return frozenset(name for group in others for name in group)
+    def disturbed(self) -> frozenset[str]:
+        """`affected`, and the processes that the fault cut off from the leader."""
+        return self.affected.union(*self.targets[1:]) if self._hits_leader else self.affected
 
     @property
     def _hits_leader(self) -> bool:
-        return self._baseline is not None and self._baseline.seen.sample.leader in self.affected
+        return self._before is not None and self._before.sample.leader in self.affected
 
     @property
     def happened(self) -> bool:
@@ -114,11 +104,7 @@ class Record:
     @property
     def terminated_targets(self) -> bool:
         """Whether the fault terminated its targets."""
-        return self.happened and self._terminates
-
-    @property
-    def _terminates(self) -> bool:
-        return self.fault.fault in TERMINATING
+        return self.happened and self.fault.fault in TERMINATING
 
     @property
     def is_open(self) -> bool:
@@ -130,27 +116,26 @@ class Record:
         """Whether the fault was injected and the fleet has not recovered."""
         return self.began_s is not None and self.recovered_s is None and not self.problem
 
+    def is_due(self, now_s: float) -> bool:
+        """Returns whether the fault is open and has lasted for its duration."""
+        return self.is_open and now_s >= (self.began_s or 0.0) + (self.fault.duration_s or 0.0)
+
     def begin(
         self, targets: tuple[tuple[str, ...], ...], now_s: float, seen: FleetProgress
     ) -> None:
         """Records the injection and the baseline for recovery."""
         self.targets = targets
         self.began_s = now_s
-        self._baseline = _Baseline(
-            seen=seen,
-            contributions=dict(seen.contributions),
-            merges=seen.merges,
-            # The loss of a shard need not end the term, so no new term marks the later rounds.
-            is_stale=any(map(is_shard, self.affected)),
-        )
+        self._before = self._counted_from = seen
+        # The loss of a shard need not end the term, so no new term marks the later rounds.
+        self._is_stale = any(map(is_shard, self.affected))
         if self.fault.at_once:
             self.healed_s = now_s
 
     def heal(self, now_s: float, seen: FleetProgress) -> None:
         """Records the healing. Earlier progress does not count as recovery."""
         self.healed_s = now_s
-        assert self._baseline is not None, "it has begun"
-        self._baseline.count_from(seen)
+        self._counted_from = seen
 
     def watch(self, now_s: float, seen: FleetProgress, targeted: Set[str]) -> None:
         """Times the stall of an open fault, or checks whether the fleet has recovered.
@@ -166,23 +151,25 @@ class Record:
         # A sample just after the healing may hold a status from before the fault.
         if not self.is_pending or self.healed_s is None or now_s < self.healed_s + STALE_S:
             return
-        base = self._baseline
+        if self._is_stale:
+            self._counted_from = seen
+            self._is_stale = seen.sample.leader is None
+        base = self._before
+        counted = self._counted_from
         assert base is not None, "it has begun"
-        if base.is_stale:
-            base.count_from(seen)
-            base.is_stale = seen.sample.leader is None
-        before = base.seen.sample
-        led_anew = not (self._terminates and self._hits_leader) or seen.sample.term > before.term
-        if self.merging_s is None and seen.merges > base.merges and led_anew:
+        assert counted is not None, "it has begun"
+        before = base.sample
+        ended_term = self.terminated_targets and self._hits_leader
+        led_anew = not ended_term or seen.sample.term > before.term
+        if self.merging_s is None and seen.merges > counted.merges and led_anew:
             self.merging_s = now_s
-        named = self.affected | self.cut_off_from_leader
+        named = self.disturbed
         # A new leader has not seen every learner yet, so count all that have contributed.
-        at_work = {name for name, n in base.seen.contributions.items() if n}
-        at_work -= _left_for_good(base.seen)
+        at_work = {name for name, n in base.contributions.items() if n} - _left_for_good(base)
         if self._hits_leader or any(is_shard_of(name, before.leader) for name in self.affected):
             named |= at_work - targeted - _left_for_good(seen)
         learners = [name for name in named if is_learner(name) and name in at_work]
-        back = [self._contributes(name, base, seen) for name in learners]
+        back = [self._contributes(name, base, counted, seen) for name in learners]
         in_sync = seen.sample.in_sync or not before.in_sync
         whole = in_sync and (seen.sample.lease_held or not before.lease_held)
         there = self.affected <= seen.sample.running and seen.sample.num_shards >= before.num_shards
@@ -191,15 +178,17 @@ class Record:
         if self.merging_s is not None and all(back) and whole and there and relayed:
             self.recovered_s = now_s
 
-    def _contributes(self, name: str, base: _Baseline, seen: FleetProgress) -> bool:
-        must_rejoin = self._terminates and (self._hits_leader or name in self.affected)
-        if must_rejoin and name not in base.renewed:
+    def _contributes(
+        self, name: str, base: FleetProgress, counted: FleetProgress, seen: FleetProgress
+    ) -> bool:
+        must_rejoin = self.terminated_targets and (self._hits_leader or name in self.affected)
+        if must_rejoin and name not in self._rejoined:
             learner = seen.sample.learners.get(name)
-            if learner is None or learner.incarnation <= base.seen.incarnations[name]:
+            if learner is None or learner.incarnation <= base.incarnations[name]:
                 return False
-            base.renewed.add(name)
-            base.contributions[name] = seen.contributions.get(name, 0)
-        return seen.contributions.get(name, 0) > base.contributions.get(name, 0)
+            self._rejoined[name] = seen.contributions.get(name, 0)
+        earlier = max(counted.contributions.get(name, 0), self._rejoined.get(name, 0))
+        return seen.contributions.get(name, 0) > earlier
 
 
 def _left_for_good(seen: FleetProgress) -> set[str]:

@@ -62,11 +62,7 @@ class Result:
     @property
     def recovery_s(self) -> dict[str, float | None]:
         """Seconds from healing to recovery, by injection."""
-        return {
-            f"{record.fault.fault} {record.injection.number}": _rounded(record.recovery_s)
-            for record in self.records
-            if record.began_s is not None
-        }
+        return {x.name: _rounded(x.recovery_s) for x in self.records if x.began_s is not None}
 
     def to_dict(self) -> dict[str, Any]:
         """Returns the content of ``chaos.json``."""
@@ -166,8 +162,7 @@ def _title_checks(result: Result) -> list[tuple[str, Check]]:
         at_s = x.injection.at_s if x.began_s is None else x.began_s
         fault = f"{x.fault.title} {_name_targets(x)}".strip()
         for prefix in ("", "merging during "):
-            name = f"{prefix}{x.fault.fault} {x.injection.number}"
-            injections[name] = f"{prefix}{fault} at {at_s:.0f} s"
+            injections[prefix + x.name] = f"{prefix}{fault} at {at_s:.0f} s"
     return [(injections.get(x.name) or _title(x.name), x) for x in result.checks]
 
 

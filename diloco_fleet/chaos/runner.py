@@ -5,18 +5,19 @@ import hashlib
 import socket
 import sys
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
-from diloco_fleet.chaos.conductor import Action, Arm, Begin, Conductor, Heal, Phase
+from diloco_fleet.chaos.conductor import Action, Conductor, Heal, Phase
 from diloco_fleet.chaos.injector import Injector
 from diloco_fleet.chaos.judge import Verdict, check_all, compute_figures, decide, describe_spikes
+from diloco_fleet.chaos.record import Record
 from diloco_fleet.chaos.result import Result
-from diloco_fleet.chaos.scenario import Scenario
-from diloco_fleet.chaos.schedule import Injection
+from diloco_fleet.chaos.scenario import FaultKind, Scenario
+from diloco_fleet.chaos.schedule import draw_schedule
 from diloco_fleet.chaos.targets import is_learner
 from diloco_fleet.report.records import RunMetrics
 
@@ -54,18 +55,14 @@ class Runtime:
 
 
 def run_scenario(
-    scenario: Scenario,
-    schedule: Sequence[Injection],
-    injector: Injector,
-    runtime: Runtime,
-    *,
-    seed: int,
+    scenario: Scenario, injector: Injector, runtime: Runtime, *, seed: int
 ) -> tuple[Result, RunMetrics]:
     """Runs a scenario with an injector that has been entered, and returns the result and metrics.
 
-    It heals all faults before it returns or raises. ``seed`` is only stored in the result.
+    It heals all faults before it returns or raises. ``seed`` draws the schedule.
     """
-    conductor = Conductor(scenario=scenario, schedule=schedule, names=injector.names())
+    schedule = draw_schedule(scenario, seed)
+    conductor = Conductor(scenario=scenario, schedule=schedule, names=injector.names)
     begin = runtime.wall()
     try:
         runtime.echo(f"{scenario.name}: waiting for a steady state, {scenario.ready_s:g} s at most")
@@ -74,10 +71,15 @@ def run_scenario(
         unhealed = injector.heal_all()
     end = runtime.wall()
     runtime.echo(f"not healed: {'; '.join(unhealed)}" if unhealed else "everything is healed")
-    metrics = _settled(end, injector, runtime)
+    try:
+        injector.settle()
+        metrics = _metrics_beyond(end, injector, runtime)
+    except (DilocoError, OSError) as error:  # The result is still written.
+        runtime.echo(_message(error))
+        metrics = RunMetrics(problems=(_message(error),))
     figures = compute_figures(
         metrics,
-        num_learners=sum(map(is_learner, injector.names())),
+        num_learners=sum(map(is_learner, injector.names)),
         begin=begin,
         end=end,
         restarts=sum(conductor.restarts.values()),
@@ -103,20 +105,6 @@ def run_scenario(
         end=end,
     )
     return result, metrics
-
-
-def _settled(end: float, injector: Injector, runtime: Runtime) -> RunMetrics:
-    """Settles the fleet and returns its metrics.
-
-    An error is returned as a problem of the metrics, so that the result is still written.
-    """
-    try:
-        injector.settle()
-        return _metrics_beyond(end, injector, runtime)
-    except (DilocoError, OSError) as error:
-        message = _message(error)
-        runtime.echo(message)
-        return RunMetrics(problems=(message,))
 
 
 def _message(error: DilocoError | OSError) -> str:
@@ -148,24 +136,23 @@ def _conduct(conductor: Conductor, injector: Injector, runtime: Runtime) -> floa
                 actions = conductor.handle(injector.look())
             except DilocoError as error:
                 actions = conductor.stop(f"cannot observe the fleet: {error.message}")
-            if before is Phase.STEADYING:
-                begin = runtime.wall() if conductor.phase is Phase.INJECTING else begin
-            _log_phase(runtime, conductor, before)
+            if before is Phase.STEADYING and conductor.phase is Phase.INJECTING:
+                begin = runtime.wall()
+            if conductor.phase is not before:
+                _log_phase(runtime, conductor)
             if conductor.phase is not before or not conductor.awaited:
                 logged_at = runtime.wall()
             elif runtime.wall() >= logged_at + _LOG_S:
                 logged_at = runtime.wall()
                 runtime.echo(f"         {conductor.awaited}")
         for action in actions:
-            _act(action, injector, conductor, runtime)
+            _act(action, injector, conductor.records[action.number], runtime)
         if not conductor.is_over:
             runtime.sleep(LOOK_S)
     return begin
 
 
-def _log_phase(runtime: Runtime, conductor: Conductor, before: Phase) -> None:
-    if conductor.phase is before:
-        return
+def _log_phase(runtime: Runtime, conductor: Conductor) -> None:
     if conductor.phase is Phase.INJECTING:
         num_injections = len(conductor.schedule)
         injections = f"{num_injections} fault{'' if num_injections == 1 else 's'}"
@@ -178,31 +165,31 @@ def _log_phase(runtime: Runtime, conductor: Conductor, before: Phase) -> None:
         runtime.echo(conductor.stopped)
 
 
-def _act(action: Action, injector: Injector, conductor: Conductor, runtime: Runtime) -> None:
-    record = conductor.records[action.number]
+def _act(action: Action, injector: Injector, record: Record, runtime: Runtime) -> None:
+    """Carries out an action. A failure becomes the problem of its injection."""
     try:
-        if isinstance(action, Begin):
-            target_text = " from ".join(", ".join(group) for group in action.groups)
-            runtime.echo(f"{record.began_s:6.1f} s  {action.fault.title} {target_text}")
-            asked_at = runtime.wall()
-            injector.begin(action)
-            conductor.delayed(action.number, runtime.wall() - asked_at)
-        elif isinstance(action, Arm):
-            runtime.echo(
-                f"         armed: {action.fault.fault} {action.process} at {action.fault.on}"
-            )
-            injector.arm(action)
-        elif isinstance(action, Heal):
+        if isinstance(action, Heal):
             injector.heal(action.number)
             armed = record.healed_s is None
             when = "        " if armed else f"{record.healed_s:6.1f} s"
             # The failed injection was already logged. It is healed in case it partly succeeded.
             if not record.problem:
                 runtime.echo(f"{when}  {'disarmed' if armed else 'healed'}: {record.fault.fault}")
+            return
+        fault = action.fault
+        targets = " from ".join(", ".join(group) for group in action.groups)
+        if fault.at_point:
+            runtime.echo(f"         armed: {fault.fault} {targets} at {fault.on}")
+        else:
+            runtime.echo(f"{record.began_s:6.1f} s  {fault.title} {targets}")
+        asked_at = runtime.wall()
+        injector.begin(action)
+        # A partition that takes effect late also ends late.
+        if fault.fault is FaultKind.PARTITION and record.began_s is not None:
+            record.began_s += runtime.wall() - asked_at
     except (DilocoError, OSError) as error:
-        message = _message(error)
-        runtime.echo(f"         {message}")
-        conductor.failed(action.number, message)
+        record.problem = _message(error)
+        runtime.echo(f"         {record.problem}")
 
 
 @contextmanager

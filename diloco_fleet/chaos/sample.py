@@ -2,6 +2,12 @@
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
+from typing import Final
+
+ALL_ENDED: Final = "no learner runs any more; is the run complete?"
+"""Why a fleet of containers or pods has ended."""
+
+_AWAY: Final = ("disconnected", "gone", "left")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -104,8 +110,13 @@ def advance(before: FleetProgress, sample: Sample) -> FleetProgress:
     rose = sample.global_step > old.global_step
     contributions = dict(before.contributions)
     incarnations = dict(before.incarnations)
+    events = {"leader-change"} if sample.term > old.term > 0 else set()
     for name, seen in sample.learners.items():
         last = old.learners.get(name)
+        if last is not None and seen.state in _AWAY and last.state not in _AWAY:
+            events.add("learner-gone")
+        if last is not None and seen.state == "live" and last.state != "live":
+            events.add("learner-back")
         # Each leader counts only the contributions that it accepted itself.
         since = 0 if new_term or last is None else last.accepted
         gained = seen.accepted - since if seen.accepted >= since else seen.accepted
@@ -117,23 +128,6 @@ def advance(before: FleetProgress, sample: Sample) -> FleetProgress:
         merges=before.merges + max(sample.global_step - old.global_step, 0),
         contributions=contributions,
         incarnations=incarnations,
-        events=frozenset(_events(old, sample)),
+        events=frozenset(events),
         led=True,
     )
-
-
-def _events(old: Sample, new: Sample) -> list[str]:
-    found = []
-    if new.term > old.term > 0:
-        found.append("leader-change")
-    for name, seen in new.learners.items():
-        last = old.learners.get(name)
-        before = last.state if last is not None else "gone"
-        if seen.state in _AWAY and before not in _AWAY:
-            found.append("learner-gone")
-        if last is not None and seen.state == "live" and before != "live":
-            found.append("learner-back")
-    return found
-
-
-_AWAY = ("disconnected", "gone", "left")

@@ -1,11 +1,11 @@
 """The definition of a scenario: its hypothesis, faults, bounds and duration. Pure values."""
 
 import math
+import signal
 from collections import Counter
 from collections.abc import Mapping
-from dataclasses import dataclass, field, fields
+from dataclasses import asdict, dataclass, field
 from enum import StrEnum
-from types import MappingProxyType
 from typing import Any, Final
 
 from decoupled_diloco.errors import Reason, UsageError
@@ -15,11 +15,12 @@ from diloco_fleet.chaos.targets import (
     DONOR,
     REDIS,
     REST,
+    SHARD,
     check_target,
     is_random,
-    targets_shards,
-    targets_synchronizers,
+    role_of,
 )
+from diloco_fleet.run_files import SYNCHRONIZER
 
 _LONGEST_S: Final = 7 * 86400.0
 _MAX_INJECTIONS: Final = 10_000
@@ -99,6 +100,8 @@ TERMINATING: Final = frozenset(
 )
 """Faults that terminate their targets, which then restart."""
 
+SIGNALS: Final = {FaultKind.KILL: signal.SIGKILL, FaultKind.RESTART: signal.SIGTERM}
+
 OF_NODES: Final = frozenset({FaultKind.EVICT, FaultKind.DRAIN})
 """Faults that require a cluster with nodes."""
 
@@ -112,14 +115,12 @@ SCRIPTED: Final = frozenset({FaultKind.CLOCK_SKEW, FaultKind.DISK_HANG})
 
 _OF_STORES: Final = frozenset({FaultKind.DAMAGE, FaultKind.DISK_HANG})
 _WITHOUT_TARGET: Final = OF_REDIS | {FaultKind.PARTITION, FaultKind.SNAPSHOTS_HANG}
-_FIGURES: Final[Mapping[FaultKind, str]] = MappingProxyType(
-    {
-        FaultKind.LATENCY: "delay_s",
-        FaultKind.BANDWIDTH: "mbit_per_s",
-        FaultKind.LOSS: "share",
-        FaultKind.CLOCK_SKEW: "offset_s",
-    }
-)
+_FIGURES: Final = {
+    FaultKind.LATENCY: "delay_s",
+    FaultKind.BANDWIDTH: "mbit_per_s",
+    FaultKind.LOSS: "share",
+    FaultKind.CLOCK_SKEW: "offset_s",
+}
 
 
 class Event(StrEnum):
@@ -199,7 +200,10 @@ class Fault:
         self._check_when(where)
         self._check_figures(where)
         _check_ranges(where, self, **_FAULT_RANGES)
-        self._check_resuming(where)
+        if self.resumes_s is not None and self.duration_s is None:
+            raise _wrong(where, "resumes_s needs a fault that lasts; use recovery_s")
+        if self.resumes_s and self.duration_s and self.resumes_s >= self.duration_s:
+            raise _wrong(where, "the fault must outlast resumes_s; raise duration_s")
 
     @property
     def title(self) -> str:
@@ -232,7 +236,10 @@ class Fault:
 
     @property
     def groups(self) -> tuple[tuple[str, ...], ...]:
-        """The groups of a partition as targets."""
+        """The targets: two groups for a partition, none for snapshots, and otherwise one."""
+        if not self.between:
+            who = REDIS if self.fault in OF_REDIS else self.who
+            return ((who,),) if who else ()
         return tuple(
             tuple(part.strip() for part in group.split(",") if part.strip())
             for group in self.between
@@ -240,8 +247,8 @@ class Fault:
 
     @property
     def targets(self) -> tuple[str, ...]:
-        """Every target that the fault names."""
-        return tuple(filter(None, (self.who, *(x for group in self.groups for x in group))))
+        """Every target, as the scenario names it."""
+        return tuple(target for group in self.groups for target in group)
 
     def _check_targets(self, where: str) -> None:
         if self.fault is FaultKind.PARTITION:
@@ -257,13 +264,11 @@ class Fault:
                 raise _wrong(where, f"who is {self.who!r}, but this fault takes no target")
         elif not self.who:
             raise _wrong(where, "who is missing: the leader, random learner, learner-0, ...")
-        elif self.fault is FaultKind.DISK_FULL and not targets_synchronizers(self.who):
+        elif self.fault is FaultKind.DISK_FULL and role_of(self.who) != SYNCHRONIZER:
             raise _wrong(
                 where, f"who is {self.who!r}, but only a synchronizer's disk can be filled"
             )
-        elif self.fault in _OF_STORES and not (
-            targets_synchronizers(self.who) or targets_shards(self.who)
-        ):
+        elif self.fault in _OF_STORES and role_of(self.who) not in {SYNCHRONIZER, SHARD}:
             raise _wrong(
                 where,
                 f"who is {self.who!r}, but it has no store; name a synchronizer or a shard, such "
@@ -319,14 +324,6 @@ class Fault:
         if self.offset_s == 0:
             raise _wrong(where, "offset_s must not be 0")
 
-    def _check_resuming(self, where: str) -> None:
-        if self.resumes_s is None:
-            return
-        if self.duration_s is None:
-            raise _wrong(where, "resumes_s needs a fault that lasts; use recovery_s")
-        if self.resumes_s >= self.duration_s:
-            raise _wrong(where, "the fault must outlast resumes_s; raise duration_s")
-
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Hypothesis:
@@ -369,8 +366,7 @@ class Hypothesis:
     @property
     def asked(self) -> dict[str, float]:
         """The configured bounds, by query name."""
-        values = {declared.name: getattr(self, declared.name) for declared in fields(self)}
-        return {name: value for name, value in values.items() if value is not None}
+        return {name: value for name, value in asdict(self).items() if value is not None}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -18,7 +18,6 @@
     duration_s = 30
 """
 
-from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import fields
 from importlib import resources
@@ -39,8 +38,6 @@ from diloco_fleet.chaos.scenario import (
     Hypothesis,
     Scenario,
 )
-
-Table = dict[str, Any]
 
 ON_FILES: Final = ("damaged-file", "hung-snapshots", "hung-disk")
 """The shipped scenarios that disturb files in the run directory."""
@@ -79,8 +76,7 @@ def load_scenario(name: str, *, short: bool = False) -> Scenario:
         return parse_scenario(text, path.stem, where=str(path), short=short)
     refuse_unknown([name], SHIPPED, "diloco chaos (a file ends in .toml)", "scenario")
     shipped = resources.files("diloco_fleet.chaos") / "scenarios" / f"{name}.toml"
-    text = shipped.read_text(encoding="utf-8")
-    return parse_scenario(text, name, where=name, short=short)
+    return parse_scenario(shipped.read_text(encoding="utf-8"), name, where=name, short=short)
 
 
 def parse_scenario(text: str, name: str, *, where: str, short: bool = False) -> Scenario:
@@ -105,18 +101,14 @@ def parse_scenario(text: str, name: str, *, where: str, short: bool = False) -> 
         raise UsageError(
             Reason.CONFIG_INVALID, f"{where}: it has no fault; faults are tables: [[faults]]"
         )
-    values: Table = {key: document[key] for key in _TOP if key in document}
     for key, cls in (("steady", Hypothesis), ("abort", AbortWhen)):
-        if key in document or key == "steady":
-            location = f"{where}, [{key}]"
-            values[key] = _build(cls, _table(document.get(key, {}), location), location)
-    if "fleet" in document:
-        values["fleet"] = _fleet(document["fleet"], f"{where}, [fleet]")
-    values["faults"] = tuple(
+        document[key] = _build(cls, document.get(key, {}), f"{where}, [{key}]")
+    document["fleet"] = _fleet(document.get("fleet", {}), f"{where}, [fleet]")
+    document["faults"] = tuple(
         _fault(item, f"{where}, fault {number}", short=short)
         for number, item in enumerate(faults, 1)
     )
-    return _build(Scenario, {"name": name, **values}, where)
+    return _build(Scenario, {"name": name, **document}, where)
 
 
 def _fault(item: object, where: str, *, short: bool) -> Fault:
@@ -134,14 +126,15 @@ def _fleet(item: object, where: str) -> FleetShape:
     return _build(FleetShape, {**plain, "settings": sections}, where)
 
 
-def _table(value: object, where: str) -> Table:
+def _table(value: object, where: str) -> dict[str, Any]:
     if not isinstance(value, dict):
         raise UsageError(Reason.CONFIG_INVALID, f"{where} must be a table")
     return value
 
 
-def _build[T](cls: type[T], table: Mapping[str, Any], where: str) -> T:
+def _build[T](cls: type[T], item: object, where: str) -> T:
     """Builds a dataclass from a table. Errors name their location in the file."""
+    table = _table(item, where)
     for key in _CHOICES.keys() & table.keys():
         refuse_unknown([str(table[key])], _CHOICES[key], where, key)
     durations = {key: _seconds(table[key]) for key in table if key.endswith("_s")}

@@ -67,17 +67,7 @@ def check_target(target: str, where: str) -> None:
     raise UsageError(Reason.CONFIG_INVALID, f"{where}: unknown target {target!r}; {hint}")
 
 
-def targets_synchronizers(target: str) -> bool:
-    """Returns whether a target can only resolve to synchronizers."""
-    return _role_of(target) == SYNCHRONIZER
-
-
-def targets_shards(target: str) -> bool:
-    """Returns whether a target can only resolve to shards."""
-    return _role_of(target) == SHARD
-
-
-def _role_of(target: str) -> str:
+def role_of(target: str) -> str:
     """Returns the role of the processes that a target or a name stands for."""
     if target in {LEADER_SHARD, FOLLOWER_SHARD}:
         return SHARD
@@ -93,7 +83,7 @@ def is_learner(name: str) -> bool:
 
 def is_relay(name: str) -> bool:
     """Whether a process of this name is a relay, or a target can only resolve to relays."""
-    return _role_of(name) == RELAY
+    return role_of(name) == RELAY
 
 
 def is_shard(name: str) -> bool:
@@ -113,14 +103,14 @@ def possible_targets(target: str, names: Collection[str]) -> list[str]:
     """Returns every process that a target may resolve to at some time, in order."""
     if _NAMED.fullmatch(target):
         return [target] if target in names else []
-    roles = {LEARNER, RELAY} if target == SITES else {_role_of(target)}
-    return sorted((x for x in names if _role_of(x) in roles), key=_by_number)
+    roles = {LEARNER, RELAY} if target == SITES else {role_of(target)}
+    return sorted((x for x in names if role_of(x) in roles), key=lambda x: (_number(x), x))
 
 
 def missing_role(target: str, names: Collection[str]) -> str:
     """Returns a target's role if that is optional and no process has it; otherwise empty."""
-    role = _role_of(target)
-    return role if role in _OPTIONAL_ROLES and role not in map(_role_of, names) else ""
+    role = role_of(target)
+    return role if role in _OPTIONAL_ROLES and role not in map(role_of, names) else ""
 
 
 def check_exists(target: str, names: Collection[str], where: str) -> None:
@@ -149,10 +139,6 @@ def _number(name: str) -> int:
     """Returns the number at the end of a name; 0 if it has none."""
     number = name.rpartition("-")[2]
     return int(number) if number.isdigit() else 0
-
-
-def _by_number(name: str) -> tuple[int, str]:
-    return (_number(name), name)
 
 
 def resolve_target(

@@ -1,7 +1,5 @@
 """Plots a scenario's timeline: inner steps per learner, merges, faults and leaders."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Final

@@ -14,7 +14,7 @@ import grpc
 
 from decoupled_diloco.errors import DilocoError
 from decoupled_diloco.security.credentials import PLAINTEXT, Security
-from decoupled_diloco.v1 import admin_pb2, types_pb2
+from decoupled_diloco.v1 import types_pb2
 from diloco_fleet.admin.status import Seen, StatusClient, find_leader
 from diloco_fleet.chaos.record import STALE_S
 from diloco_fleet.chaos.sample import LearnerSeen, Sample
@@ -31,7 +31,6 @@ class Watch:
     def __init__(self, addresses: Mapping[str, str], security: Security = PLAINTEXT) -> None:
         self._addresses = addresses
         self._security = security
-        self._lock = threading.Lock()
         self._answers: dict[str, tuple[float, Seen]] = {}
         self._stop = threading.Event()
         self._clients = {
@@ -57,8 +56,9 @@ class Watch:
     def answers(self) -> dict[str, Seen]:
         """Returns each synchronizer's latest answer, omitting stale ones."""
         now = time.monotonic()
-        with self._lock:
-            return {n: seen for n, (at_s, seen) in self._answers.items() if now - at_s <= STALE_S}
+        return {
+            n: seen for n, (at_s, seen) in self._answers.copy().items() if now - at_s <= STALE_S
+        }
 
     def ask[T](self, question: Callable[[types_pb2.RunSettings], T]) -> T | None:
         """Asks about the settings of the run. Returns None if no synchronizer answers."""
@@ -72,8 +72,7 @@ class Watch:
             # A closed channel raises ValueError or cancels the call when the watch ends.
             with suppress(DilocoError, ValueError, grpc.FutureCancelledError):
                 [seen] = client.look()
-                with self._lock:
-                    self._answers[name] = (time.monotonic(), seen)
+                self._answers[name] = (time.monotonic(), seen)
 
 
 def with_answers(sample: Sample, answers: Mapping[str, Seen]) -> Sample:
@@ -95,14 +94,13 @@ def with_answers(sample: Sample, answers: Mapping[str, Seen]) -> Sample:
         num_relays=sum(
             x.state in ("serving", "spare") for site in status.sites for x in site.relays
         ),
-        learners={learner.learner_id: _learner(learner) for learner in status.learners},
-    )
-
-
-def _learner(learner: admin_pb2.LearnerStatus) -> LearnerSeen:
-    return LearnerSeen(
-        state=learner.state,
-        incarnation=(learner.incarnation.term, learner.incarnation.number),
-        accepted=learner.accepted,
-        silent_s=learner.heard_seconds_ago,
+        learners={
+            learner.learner_id: LearnerSeen(
+                state=learner.state,
+                incarnation=(learner.incarnation.term, learner.incarnation.number),
+                accepted=learner.accepted,
+                silent_s=learner.heard_seconds_ago,
+            )
+            for learner in status.learners
+        },
     )

@@ -3,13 +3,13 @@
 import os
 import signal
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field
 from datetime import datetime
 from functools import partial
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final
 
 import click
 
@@ -27,7 +27,7 @@ from diloco_fleet.chaos.result import RESULT_NAME, summary_lines, write_result
 from diloco_fleet.chaos.runner import Interruption, Runtime, lock_fleet, run_scenario
 from diloco_fleet.chaos.scenario import Scenario
 from diloco_fleet.chaos.scenario_file import ON_FILES, SHIPPED, load_scenario
-from diloco_fleet.chaos.schedule import Injection, draw_schedule
+from diloco_fleet.chaos.schedule import draw_schedule
 from diloco_fleet.chaos.targets import missing_role
 from diloco_fleet.local.command_argument import TakesCommand
 from diloco_fleet.run_files import RUNS_FOLDER, RunFiles
@@ -144,224 +144,180 @@ def run_command(
         raise UsageError(Reason.CONFIG_CONFLICT, f"--{flag} requires --injector kubernetes")
     if attach is not None and not _exists(attach):
         attach = RUNS_FOLDER / attach
-    fleet = _Fleet(
+    experiments = _Experiments(
         injector=injector,
         attach=attach,
         project=project or compose.project_here() or compose.DEFAULT_PROJECT,
-        namespace=namespace,
-        contexts=tuple(dict.fromkeys(context)),
         partition=partition,
         addresses=tuple(address.split(",")) if address else (),
         security=security_of(flags, is_run_dir=injector == "process"),
         command=command,
+        seed=seed,
+        out=out,
+        runtime=Runtime(echo=_echo),
     )
-    return _run_all(loaded, fleet, seed, out, is_all=scenarios == (_ALL,))
+    with ExitStack() as stack:
+        experiments.lock_fleet(stack, namespace, context or ("",))
+        stack.enter_context(_interruptible(experiments.runtime.interruption))
+        if scenarios == (_ALL,) and not experiments.starts_fleet:
+            loaded = experiments.applicable(loaded)
+        return experiments.run_all(loaded)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class _Fleet:
-    """The target fleet and how to reach it, from the command's options."""
+@dataclass(slots=True, kw_only=True)
+class _Experiments:
+    """Runs scenarios as the command's options ask. Only Kubernetes has ``clusters``."""
 
     injector: str
     attach: Path | None
     project: str
-    namespace: str
-    contexts: tuple[str, ...]
     partition: str
     addresses: tuple[str, ...]
     security: Security
     command: tuple[str, ...]
+    seed: int
+    out: Path | None
+    runtime: Runtime
+    clusters: list[Cluster] = field(default_factory=list)
 
     @property
-    def is_new(self) -> bool:
-        """Whether the scenario starts its own fleet."""
+    def starts_fleet(self) -> bool:
+        """Whether each scenario starts its own fleet."""
         return self.injector == "process" and self.attach is None
 
+    def lock_fleet(self, stack: ExitStack, namespace: str, contexts: Iterable[str]) -> None:
+        """Locks an existing fleet against other chaos runs, and gets its operator's TLS files."""
+        if self.injector == "kubernetes":
+            from diloco_fleet.chaos.kubernetes.lease import lock_namespace
 
-def _run_all(
-    loaded: list[Scenario], fleet: _Fleet, seed: int, out: Path | None, *, is_all: bool
-) -> int:
-    """Runs scenarios, one after the other; returns the exit code.
+            for context in dict.fromkeys(contexts):
+                self.clusters.append(stack.enter_context(closing(open_cluster(namespace, context))))
+            lost = partial(setattr, self.runtime.interruption, "why")
+            # In a fixed order, two experiments cannot each hold a Lease that the other one needs.
+            for cluster in sorted(self.clusters, key=lambda x: x.context):
+                stack.enter_context(lock_namespace(cluster, lost=lost, echo=_echo))
+        elif not self.starts_fleet:
+            name = f"{self.attach.resolve()}" if self.attach else f"project {self.project}"
+            stack.enter_context(lock_fleet(name))
+        self.security = stack.enter_context(or_operator(self.security, self._copy_operator))
 
-    With ``is_all``, a running fleet skips those that do not apply to it.
-    """
-    interruption = Interruption()
-    with ExitStack() as stack:
-        clusters = _lock(fleet, interruption, stack)
-        fetch = partial(_copy_operator, fleet, clusters)
-        fleet = replace(fleet, security=stack.enter_context(or_operator(fleet.security, fetch)))
-        stack.enter_context(_interruptible(interruption))
-        runtime = Runtime(echo=_echo, interruption=interruption)
+    def _copy_operator(self, folder: Path) -> None:
+        copy_operator(self.clusters, _echo, folder)
+        if self.injector == "docker" and (found := compose.synchronizers_of(self.project)):
+            compose.copy_operator(next(iter(found.values())), folder)
 
-        def begin(scenario: Scenario, number: int) -> _Experiment:
-            name = scenario.name if number == 0 else f"{scenario.name}-{number}"
-            folder = out or RUNS_FOLDER / f"chaos-{name}-{datetime.now():%Y%m%d-%H%M%S}"
-            schedule = draw_schedule(scenario, seed)
-            injector = _make_injector(fleet, clusters, scenario, schedule, folder, runtime)
-            return _Experiment(scenario, seed, schedule, injector, folder)
+    def applicable(self, scenarios: list[Scenario]) -> list[Scenario]:
+        """Leaves out the scenarios that a running fleet does not suit."""
+        _echo(f"{', '.join(ON_FILES)}: skipped, because they disturb the fleet's files")
+        suited = []
+        with closing(self._make_injector(scenarios[0], self._folder(scenarios[0]))) as injector:
+            for scenario in (x for x in scenarios if x.name not in ON_FILES):
+                if why := _why_skipped(scenario, injector):
+                    _echo(f"{scenario.name}: skipped, because {why}")
+                else:
+                    suited.append(scenario)
+        return suited
 
-        if is_all and not fleet.is_new:
-            runtime.echo(f"{', '.join(ON_FILES)}: skipped, because they disturb the fleet's files")
-            loaded = [x for x in loaded if x.name not in ON_FILES]
-            loaded = list(_applicable(loaded, begin(loaded[0], 0).injector))
-        # Validate every scenario before the first one begins.
-        for scenario in loaded:
-            _refuse(begin(scenario, 0))
+    def run_all(self, scenarios: list[Scenario]) -> int:
+        """Checks every scenario, and then runs one after the other. Returns the exit code."""
+        for scenario in scenarios:
+            self._refuse(scenario)
         verdicts = []
-        for index, scenario in enumerate(loaded):
-            if interruption.why:
+        for index, scenario in enumerate(scenarios):
+            if self.runtime.interruption.why:
                 break
-            experiment = begin(scenario, loaded[:index].count(scenario))
+            folder = self._folder(scenario, scenarios[:index].count(scenario))
             try:
-                verdicts.append(_run_one(experiment, runtime))
+                verdicts.append(self._run_one(scenario, folder))
             except DilocoError as error:
-                if len(loaded) == 1:
+                if len(scenarios) == 1:
                     raise
                 # An error in one of several scenarios does not stop the others.
-                runtime.echo(f"error: {error}")
+                _echo(f"error: {error}")
                 verdicts.append(f"{error.reason}")
-    for scenario, verdict in zip(loaded, verdicts, strict=False) if len(loaded) > 1 else ():
-        runtime.echo(f"{scenario.name}: {verdict}")
-    if interruption.why:
-        return EXIT_TERMINATED
-    return EXIT_OK if all(x == "passed" for x in verdicts) else EXIT_NOT_PASSED
+        for scenario, verdict in zip(scenarios, verdicts, strict=False) if scenarios[1:] else ():
+            _echo(f"{scenario.name}: {verdict}")
+        if self.runtime.interruption.why:
+            return EXIT_TERMINATED
+        return EXIT_OK if all(x == "passed" for x in verdicts) else EXIT_NOT_PASSED
 
+    def _refuse(self, scenario: Scenario) -> None:
+        """Raises if a scenario cannot run. Nothing is started."""
+        with closing(self._make_injector(scenario, self._folder(scenario))) as injector:
+            refuse_impossible(injector, scenario)
+            injector.check_machine()
+        if not draw_schedule(scenario, self.seed):
+            raise UsageError(
+                Reason.CONFIG_INVALID,
+                f"scenario {scenario.name}: seed {self.seed} schedules no fault within "
+                f"{scenario.duration_s:g} s; choose another --seed, or a shorter mtbf_s",
+            )
 
-def _copy_operator(fleet: _Fleet, clusters: list[Cluster], folder: Path) -> None:
-    """Fetches the operator's TLS files of a deployed fleet."""
-    copy_operator(clusters, _echo, folder)
-    if fleet.injector == "docker" and (found := compose.synchronizers_of(fleet.project)):
-        compose.copy_operator(next(iter(found.values())), folder)
+    def _run_one(self, scenario: Scenario, folder: Path) -> str:
+        """Runs one scenario and writes its result; returns its verdict."""
+        # Imported late, so that `diloco chaos list` does not import torch.
+        from diloco_fleet.chaos.timeline import write_timeline
 
+        with self._make_injector(scenario, folder) as injector:
+            with storage_errors(folder, "creating"):
+                folder.mkdir(parents=True, exist_ok=True)
+            result, metrics = run_scenario(scenario, injector, self.runtime, seed=self.seed)
+            # Write the result before closing the injector, which may fail.
+            for line in summary_lines(result):
+                _echo(line)
+            write_result(folder, result)
+            write_timeline(folder, result, metrics)
+            _echo(f"result: {folder}")
+        return str(result.verdict)
 
-def _lock(fleet: _Fleet, interruption: Interruption, stack: ExitStack) -> list[Cluster]:
-    """Locks an existing fleet against other chaos runs. A new fleet needs no lock.
+    def _folder(self, scenario: Scenario, num_before: int = 0) -> Path:
+        name = f"{scenario.name}-{num_before}" if num_before else scenario.name
+        return self.out or RUNS_FOLDER / f"chaos-{name}-{datetime.now():%Y%m%d-%H%M%S}"
 
-    Returns:
-        The fleet's Kubernetes clusters; none for the other injectors.
-    """
-    if fleet.injector != "kubernetes":
-        name = f"{fleet.attach.resolve()}" if fleet.attach else f"project {fleet.project}"
-        if not fleet.is_new:
-            stack.enter_context(lock_fleet(name))
-        return []
-    from diloco_fleet.chaos.kubernetes.lease import lock_namespace
+    def _make_injector(self, scenario: Scenario, folder: Path) -> Injector:
+        _check_folder(folder, is_new=self.starts_fleet)
+        if self.clusters:
+            from diloco_fleet.chaos.kubernetes.injector import KubernetesInjector
 
-    def lost(why: str) -> None:
-        interruption.why = why
+            return KubernetesInjector(
+                self.clusters, self.addresses, self.security, partition=self.partition
+            )
+        if self.injector == "docker":
+            try:
+                from diloco_fleet.chaos.docker.injector import connect
+            except ImportError as error:
+                why = "injector docker needs the Python package docker: pip install docker"
+                raise UsageError(Reason.ENGINE_UNAVAILABLE, why) from error
+            return connect(self.project, self.security)
+        if sys.platform != "linux":
+            raise UsageError(
+                Reason.FAULT_IMPOSSIBLE,
+                "chaos on local processes needs Linux 5.3 or later, for /proc and pidfds; run it "
+                "in a Linux container or virtual machine, or use --injector kubernetes",
+            )
+        from diloco_fleet.chaos.process.injector import AttachedInjector
+        from diloco_fleet.chaos.process.own_fleet import ProcessInjector
 
-    clusters = [
-        stack.enter_context(closing(open_cluster(fleet.namespace, context)))
-        for context in fleet.contexts or ("",)
-    ]
-    # In a fixed order, two experiments cannot each hold a Lease that the other one needs.
-    for cluster in sorted(clusters, key=lambda x: x.context):
-        stack.enter_context(lock_namespace(cluster, lost=lost, echo=_echo))
-    return clusters
-
-
-class _Experiment(NamedTuple):
-    """A scenario with everything that it needs."""
-
-    scenario: Scenario
-    seed: int
-    schedule: tuple[Injection, ...]
-    injector: Injector
-    folder: Path
-
-
-def _applicable(scenarios: list[Scenario], injector: Injector) -> Iterator[Scenario]:
-    """Leaves out those that the fleet does not suit. Closes the injector, which started nothing."""
-    with closing(injector):
-        for scenario in scenarios:
-            if why := _why_skipped(scenario, injector):
-                _echo(f"{scenario.name}: skipped, because {why}")
-            else:
-                yield scenario
+        if self.attach is not None:
+            return AttachedInjector(RunFiles(self.attach.resolve()))
+        return ProcessInjector(
+            scenario,
+            folder,
+            os.environ,
+            _echo,
+            seed=self.seed,
+            times_asked=lambda: self.runtime.interruption.times,
+            command=self.command,
+        )
 
 
 def _why_skipped(scenario: Scenario, injector: Injector) -> str:
     """Names a role that the fleet lacks, or why it cannot be cut exactly; otherwise empty."""
-    names = injector.names()
-    roles = (missing_role(x, names) for fault in scenario.faults for x in fault.targets)
+    roles = (missing_role(x, injector.names) for fault in scenario.faults for x in fault.targets)
     if role := next(filter(None, roles), ""):
         return f"the fleet has no {role}s"
     refusals = (injector.refusal(fault) for fault in scenario.faults if fault.must_be_exact)
     return next(filter(None, refusals), "")
-
-
-def _refuse(experiment: _Experiment) -> None:
-    """Raises if the experiment cannot run. Closes the injector, which has started nothing."""
-    scenario, seed, schedule, injector, _ = experiment
-    with closing(injector):
-        refuse_impossible(injector, scenario)
-        injector.check_machine()
-    if not schedule:
-        raise UsageError(
-            Reason.CONFIG_INVALID,
-            f"scenario {scenario.name}: seed {seed} schedules no fault within "
-            f"{scenario.duration_s:g} s; choose another --seed, or a shorter mtbf_s",
-        )
-
-
-def _run_one(experiment: _Experiment, runtime: Runtime) -> str:
-    """Runs one scenario and writes its result; returns its verdict."""
-    # Imported late, so that `diloco chaos list` does not import torch.
-    from diloco_fleet.chaos.timeline import write_timeline
-
-    scenario, seed, schedule, injector, folder = experiment
-    with injector:
-        with storage_errors(folder, "creating"):
-            folder.mkdir(parents=True, exist_ok=True)
-        result, metrics = run_scenario(scenario, schedule, injector, runtime, seed=seed)
-        # Write the result before closing the injector, which may fail.
-        for line in summary_lines(result):
-            runtime.echo(line)
-        write_result(folder, result)
-        write_timeline(folder, result, metrics)
-        runtime.echo(f"result: {folder}")
-    return str(result.verdict)
-
-
-def _make_injector(  # noqa: PLR0917 - each injector needs different arguments
-    fleet: _Fleet,
-    clusters: list[Cluster],
-    scenario: Scenario,
-    schedule: tuple[Injection, ...],
-    folder: Path,
-    runtime: Runtime,
-) -> Injector:
-    attach = fleet.attach
-    _check_folder(folder, is_new=fleet.is_new)
-    if clusters:
-        from diloco_fleet.chaos.kubernetes.injector import KubernetesInjector
-
-        return KubernetesInjector(
-            clusters, fleet.addresses, fleet.security, partition=fleet.partition
-        )
-    if fleet.injector == "docker":
-        from diloco_fleet.chaos.docker.injector import connect
-
-        return connect(fleet.project, fleet.security)
-    if sys.platform != "linux":
-        raise UsageError(
-            Reason.FAULT_IMPOSSIBLE,
-            "chaos on local processes needs Linux 5.3 or later, for /proc and pidfds; run it in a "
-            "Linux container or virtual machine, or use --injector kubernetes",
-        )
-    from diloco_fleet.chaos.process.injector import AttachedInjector, ProcessInjector
-
-    if attach is not None:
-        return AttachedInjector(RunFiles(attach.resolve()))
-    return ProcessInjector(
-        scenario,
-        schedule,
-        folder,
-        os.environ,
-        runtime.echo,
-        times_asked=lambda: runtime.interruption.times,
-        command=fleet.command,
-    )
 
 
 def _check_folder(folder: Path, *, is_new: bool) -> None:

@@ -6,10 +6,9 @@ from collections.abc import Iterator
 import pytest
 
 from diloco_fleet.chaos.network.proxy import ProxiedLink
-from diloco_fleet.chaos.process.wiring import Disturb
 from diloco_fleet.report.lineage import leaderships, lost_rounds
 from tests.support.fleet.harness import IN_FLIGHT, Lines, micro
-from tests.support.fleet.wired_fleet import WiredFleet
+from tests.support.fleet.wired_fleet import Disturb, WiredFleet
 
 pytestmark = pytest.mark.integration
 

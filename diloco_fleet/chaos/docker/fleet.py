@@ -1,26 +1,29 @@
 """Maps the containers of a Compose fleet to scenario names, and reads their metrics."""
 
-from __future__ import annotations
-
 import io
 import math
 import tarfile
+import time
 from collections import Counter
-from collections.abc import Mapping
-from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from typing import Any, Final
+
+import requests
+from docker.client import DockerClient
+from docker.errors import APIError, DockerException, NotFound
+from docker.models.containers import Container
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.rpc.channel import Address
 from decoupled_diloco.telemetry.segments import split_name
+from diloco_fleet.chaos.docker.links import LinkedContainer
 from diloco_fleet.chaos.naming import Slot, name_slots, parse_named
+from diloco_fleet.chaos.sample import ALL_ENDED, Sample
 from diloco_fleet.chaos.targets import is_learner
+from diloco_fleet.chaos.undo import impossible
 from diloco_fleet.report.records import RunMetrics
 from diloco_fleet.run_files import is_synchronizer
-
-if TYPE_CHECKING:
-    from docker.client import DockerClient
-    from docker.models.containers import Container
 
 _PROJECT: Final = "com.docker.compose.project"
 _SERVICE: Final = "com.docker.compose.service"
@@ -28,7 +31,7 @@ _NUMBER: Final = "com.docker.compose.container-number"
 _ONE_OFF: Final = "com.docker.compose.oneoff"
 _ROLE: Final = "org.decoupled-diloco.role"
 _SHARD_OF: Final = "org.decoupled-diloco.shard-of"
-_EVERYWHERE: Final = MappingProxyType({"": "127.0.0.1", "0.0.0.0": "127.0.0.1", "::": "::1"})
+_EVERYWHERE: Final = {"": "127.0.0.1", "0.0.0.0": "127.0.0.1", "::": "::1"}
 _MAX_BYTES: Final = 1 << 30
 
 
@@ -38,20 +41,24 @@ class ComposedFleet:
     Learners and synchronizers are numbered by service and replica number, regardless of their ids
     in the run. A recreated container keeps its name.
 
+    Attributes:
+        names: the names of all processes.
+        present: those that had a container at the last `refresh`, running or not.
+
     Raises:
         UsageError: TARGET_NOT_FOUND if the engine has no such fleet.
     """
 
     def __init__(self, client: DockerClient, project: str) -> None:
-        self._client = client
+        self.client = client
         self.project = project
-        found = call_engine(self._list, project)
-        self._slots = name_slots(found)
+        self._slots = name_slots(self._list())
+        self.names = frozenset(self._slots)
+        self.present: frozenset[str] = frozenset()
         self._containers: dict[str, Container] = {}
-        self._there: set[str] = set()
         self._id_of: dict[str, str] = {}
         self._restarts: Counter[str] = Counter()
-        self._take(found)
+        self.refresh()
         if not any(map(is_learner, self._slots)):
             raise UsageError(
                 Reason.TARGET_NOT_FOUND,
@@ -65,20 +72,9 @@ class ComposedFleet:
         Raises:
             DilocoError: ENGINE_UNAVAILABLE.
         """
-        self._take(call_engine(self._list, self.project))
-
-    def _list(self) -> dict[Slot, Container]:
-        found = self._client.containers.list(
-            all=True, filters={"label": f"{_PROJECT}={self.project}"}, ignore_removed=True
-        )
-        lasting = [x for x in found if x.labels.get(_ONE_OFF) != "True"]
-        # Two containers exist briefly while one is recreated. Use the newer one.
-        lasting.sort(key=lambda container: str(container.attrs.get("Created", "")))
-        return {_slot(container): container for container in lasting}
-
-    def _take(self, found: Mapping[Slot, Container]) -> None:
+        found = self._list()
         here = {name: found[slot] for name, slot in self._slots.items() if slot in found}
-        self._there = set(here)
+        self.present = frozenset(here)
         for name, container in here.items():
             before = self._containers.get(name)
             if before is not None and before.id != container.id:
@@ -87,9 +83,24 @@ class ComposedFleet:
                 self._id_of.pop(name, None)
         self._containers |= here
 
-    def names(self) -> frozenset[str]:
-        """Returns the names of all processes."""
-        return frozenset(self._slots)
+    def _list(self) -> dict[Slot, Container]:
+        filters: dict[str, Any] = {"label": f"{_PROJECT}={self.project}"}
+        with engine_errors(self.project):
+            found = self.client.containers.list(all=True, filters=filters, ignore_removed=True)
+        lasting = [x for x in found if x.labels.get(_ONE_OFF) != "True"]
+        # Two containers exist briefly while one is recreated. Use the newer one.
+        lasting.sort(key=lambda container: str(container.attrs.get("Created", "")))
+        return {_slot(container): container for container in lasting}
+
+    def sample(self) -> Sample:
+        """Returns the containers at the last `refresh`. A frozen one counts as running."""
+        running = frozenset(name for name in self.present if pid_of(self._containers[name]) > 0)
+        return Sample(
+            at_s=time.monotonic(),
+            running=running,
+            restarts={x: self._restarts[x] + _num_restarts(y) for x, y in self._containers.items()},
+            ended="" if any(map(is_learner, running)) else ALL_ENDED,
+        )
 
     def container(self, name: str) -> Container:
         """Returns the current container for a name.
@@ -99,36 +110,27 @@ class ComposedFleet:
         """
         if not exists(self._containers[name]):
             self.refresh()
-            if name not in self._there:
+            if name not in self.present:
                 raise DilocoError(Reason.TARGET_NOT_FOUND, f"the container of {name} is gone")
         return self._containers[name]
 
-    def there(self) -> frozenset[str]:
-        """Returns the names that have a container now, running or not."""
-        self.refresh()
-        return frozenset(self._there)
-
-    def running(self) -> list[str]:
-        """Returns the names that were running or frozen at the last `refresh`."""
-        return [name for name in self._there if pid_of(self._containers[name]) > 0]
-
-    def restarts(self) -> dict[str, int]:
-        """Returns the restarts per container at the last `refresh`."""
-        return {
-            name: self._restarts[name] + _num_restarts(container)
-            for name, container in self._containers.items()
-        }
-
-    def pid(self, name: str) -> int:
-        """Returns the host pid of a container's first process.
+    def linked(self, name: str) -> LinkedContainer:
+        """Returns a container as the host sees it.
 
         Raises:
             DilocoError: TARGET_NOT_FOUND if the container is not running.
         """
-        pid = pid_of(self.container(name))
-        if pid <= 0:
+        container = self.container(name)
+        if (pid := pid_of(container)) <= 0:
             raise DilocoError(Reason.TARGET_NOT_FOUND, f"{name} is not running now")
-        return pid
+        ipv6 = any(x.get("GlobalIPv6Address") for x in networks_of(container).values())
+        return LinkedContainer(name=name, container_id=str(container.id), pid=pid, ipv6=ipv6)
+
+    def networks(self, names: Iterable[str]) -> list[tuple[str, dict[str, Any]]]:
+        """Returns the items of `networks_of` for those of the names that have a container now."""
+        self.refresh()
+        present = map(self.container, self.present.intersection(names))
+        return [item for container in present for item in networks_of(container).items()]
 
     def addresses(self) -> dict[str, str]:
         """Returns the synchronizers' published addresses.
@@ -163,7 +165,7 @@ class ComposedFleet:
             learner_id = setting(container, "learner_id")
             path = setting(container, "learner_id_file")
             if not learner_id and path:
-                learner_id = self._read(container, path).get(path.rpartition("/")[2], "").strip()
+                learner_id = _read(container, path).get(path.rpartition("/")[2], "").strip()
             if learner_id:
                 self._id_of[name] = learner_id
         return {learner_id: name for name, learner_id in self._id_of.items()}
@@ -171,55 +173,47 @@ class ComposedFleet:
     def metrics(self) -> RunMetrics:
         """Returns the metrics with learners under their scenario names."""
         ids = self.learner_ids()
-        texts: dict[str, str] = {}
         for container in self._containers.values():
             folder = setting(container, "run_dir")
-            if folder and not texts:
-                texts = _joined(self._read(container, f"{folder}/metrics"))
+            if folder and (texts := _journals(container, folder)):
                 # Read synchronizers last, so their journals hold every applied round.
-                later = _joined(self._read(container, f"{folder}/metrics")).items()
-                texts |= {name: text for name, text in later if is_synchronizer(_stem(name))}
-        named = {_stem(name): text for name, text in texts.items() if _stem(name) != name}
-        return parse_named(named, ids)
+                later = _journals(container, folder).items()
+                return parse_named(
+                    texts | {x: text for x, text in later if is_synchronizer(x)}, ids
+                )
+        return RunMetrics()
 
-    def _read(self, container: Container, path: str) -> dict[str, str]:
-        """Returns the container's files at a path, by name; empty if there are none."""
+
+def _read(container: Container, path: str) -> dict[str, str]:
+    """Returns the container's files at a path, by name; empty if there are none."""
+    content = io.BytesIO()
+    with engine_errors(container.name):
         try:
-            content = call_engine(lambda: _archive(container, path), str(container.name))
-        except DilocoError as error:
-            if error.reason in {Reason.TARGET_NOT_FOUND, Reason.FAULT_IMPOSSIBLE}:
-                return {}
-            raise
-        files = {}
-        with tarfile.open(fileobj=io.BytesIO(content)) as archive:
-            for member in archive.getmembers():
-                file = archive.extractfile(member) if member.isfile() else None
-                if file is not None:
-                    name = member.name.rpartition("/")[2]
-                    files[name] = file.read().decode("utf-8", errors="replace")
-        return files
+            for chunk in container.get_archive(path)[0]:
+                content.write(chunk)
+                if content.tell() > _MAX_BYTES:
+                    why = f"{path} of {container.name} is too large to read"
+                    raise DilocoError(Reason.OVERSIZED, why)
+        except APIError:
+            return {}
+    content.seek(0)
+    with tarfile.open(fileobj=content) as archive:
+        return {
+            member.name.rpartition("/")[2]: file.read().decode(errors="replace")
+            for member in archive
+            if member.isfile() and (file := archive.extractfile(member))
+        }
 
 
-def _joined(files: dict[str, str]) -> dict[str, str]:
-    """Puts the segments of each journal in front of it."""
+def _journals(container: Container, folder: str) -> dict[str, str]:
+    """Returns the journals of a run directory by writer, each with its segments in front of it."""
+    files = _read(container, f"{folder}/metrics")
     joined: dict[str, str] = {}
     for name in sorted(files, key=lambda name: split_name(name)[1] or math.inf):
-        origin = split_name(name)[0]
-        joined[origin] = joined.get(origin, "") + files[name]
+        if (journal := split_name(name)[0]).endswith(".jsonl"):
+            writer = journal.removesuffix(".jsonl")
+            joined[writer] = joined.get(writer, "") + files[name]
     return joined
-
-
-def _stem(name: str) -> str:
-    return name.removesuffix(".jsonl")
-
-
-def _archive(container: Container, path: str) -> bytes:
-    content = bytearray()
-    for chunk in container.get_archive(path)[0]:
-        content += chunk
-        if len(content) > _MAX_BYTES:
-            raise DilocoError(Reason.OVERSIZED, f"{path} of {container.name} is too large to read")
-    return bytes(content)
 
 
 def exists(container: Container) -> bool:
@@ -228,34 +222,27 @@ def exists(container: Container) -> bool:
     Raises:
         DilocoError: ENGINE_UNAVAILABLE, or FAULT_IMPOSSIBLE with the engine's message.
     """
-    try:
-        call_engine(container.reload, str(container.name))
-    except DilocoError as error:
-        if error.reason is Reason.TARGET_NOT_FOUND:
-            return False
-        raise
-    return True
+    with engine_errors(container.name), suppress(NotFound):
+        container.reload()
+        return True
+    return False
 
 
-def call_engine(work: Any, what: str) -> Any:  # noqa: ANN401 - whatever the engine answers
-    """Calls the engine and translates its errors.
+@contextmanager
+def engine_errors(what: str | None) -> Iterator[None]:
+    """Translates the errors of calls to the engine about a container, a network or a project.
 
     Raises:
         DilocoError: TARGET_NOT_FOUND, ENGINE_UNAVAILABLE or FAULT_IMPOSSIBLE.
     """
-    import requests
-    from docker.errors import APIError, DockerException, NotFound
-
     try:
-        return work()
+        yield
     except NotFound as error:
         raise DilocoError(
             Reason.TARGET_NOT_FOUND, f"{what} is gone: {error.explanation}"
         ) from error
     except APIError as error:
-        raise DilocoError(
-            Reason.FAULT_IMPOSSIBLE, f"the engine rejected a call for {what}: {error.explanation}"
-        ) from error
+        raise impossible(f"the engine rejected a call for {what}: {error.explanation}") from error
     except (DockerException, requests.RequestException) as error:
         raise DilocoError(
             Reason.ENGINE_UNAVAILABLE, f"the engine does not answer for {what}: {error}"
@@ -276,6 +263,11 @@ def _slot(container: Container) -> Slot:
 def pid_of(container: Container) -> int:
     """Returns the host pid of a container's first process; 0 unless it is running."""
     return int(container.attrs["State"]["Pid"])
+
+
+def networks_of(container: Container) -> dict[str, dict[str, Any]]:
+    """The networks of a container by name, with its addresses and aliases there."""
+    return dict(container.attrs["NetworkSettings"]["Networks"])
 
 
 def _num_restarts(container: Container) -> int:

@@ -1,5 +1,6 @@
 """Disturbs the links of containers: rates by tbf, delay and loss by netem or in user space."""
 
+import json
 import os
 import re
 import select
@@ -8,15 +9,16 @@ import sys
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Final
 
-from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.errors import DilocoError
 from diloco_fleet.chaos.host import Host
 from diloco_fleet.chaos.network import packet_delay
 from diloco_fleet.chaos.network.packet_delay import READY, make_rules, remove_rules
 from diloco_fleet.chaos.network.packet_queue import QUEUE_PACKETS
 from diloco_fleet.chaos.scenario import Fault, FaultKind
-from diloco_fleet.chaos.undo import Keep
+from diloco_fleet.chaos.undo import ActiveFault, impossible
 
 _BURST: Final = ("burst", "32kb", "latency", "400ms")
 _LINK: Final = re.compile(r"^(\d+): ([^@:\s]+)@if(\d+):", re.MULTILINE)
@@ -41,109 +43,73 @@ class LinkedContainer:
         return ["nsenter", "--target", str(self.pid), "--net", *command]
 
 
-@dataclass(frozen=True, slots=True)
-class VethPair:
-    """The device names at both ends of a container's veth link."""
+def link_refusal(host: Host, fault: Fault) -> str:
+    """Returns why the fault cannot be applied to a link; empty if it can."""
+    why = host.refusal(*discipline(fault))
+    if not why or fault.fault is FaultKind.BANDWIDTH:
+        return why
+    other = packet_delay.refusal(host)
+    same = other.partition(":")[0] == why.partition(":")[0]
+    return f"{why}; {other}" if other and not same else other
 
-    inside: str
-    outside: str
 
+def disturb(host: Host, fault: Fault, container: LinkedContainer, active: ActiveFault) -> None:
+    """Disturbs every link of a container. If the kernel lacks netem, `PacketDelay` does that.
 
-class Links:
-    """Disturbs the links of containers and registers the undo actions.
-
-    If the kernel lacks netem, ``hold`` holds the packets in user space.
+    Raises:
+        DilocoError: FAULT_IMPOSSIBLE.
     """
+    links = _veth_pairs(host, container)
+    how = discipline(fault)
+    if fault.fault is not FaultKind.BANDWIDTH and host.refusal(*how):
+        held = PacketDelay(host, container, list(links.values()), fault)
+        active.keep(held.end)
+        active.checks.append(lambda: held.problem)
+        held.begin()
+        return
 
-    def __init__(self, host: Host, hold: type[PacketDelay] | None = None) -> None:
-        self._host = host
-        self._hold = hold or PacketDelay
-        self._held: dict[int, list[PacketDelay]] = {}
+    def is_shaped(prefix: Sequence[str], device: str) -> bool:
+        try:
+            shown = host.run(*prefix, "tc", "qdisc", "show", "dev", device)
+        except DilocoError as error:
+            if "Cannot find device" in error.message:
+                return False
+            raise
+        return _SHAPED.search(shown) is not None
 
-    def refusal(self, fault: Fault) -> str:
-        """Returns why the fault cannot be applied to a link; empty if it can."""
-        why = self._host.refusal(*discipline(fault))
-        if not why or fault.fault is FaultKind.BANDWIDTH:
-            return why
-        other = packet_delay.refusal(self._host)
-        same = other.partition(":")[0] == why.partition(":")[0]
-        return f"{why}; {other}" if other and not same else other
+    def undo(prefix: Sequence[str], device: str) -> None:
+        # A restarted container has new, undisturbed links.
+        if host.owns(container.pid, container.container_id) and is_shaped(prefix, device):
+            host.run(*prefix, "tc", "qdisc", "del", "dev", device, "root")
 
-    def disturb(self, number: int, fault: Fault, container: LinkedContainer, keep: Keep) -> None:
-        """Disturbs every link of a container.
+    ends = [(container.inside(), device) for device in links]
+    ends += [([], device) for device in links.values() if goes_both_ways(fault)]
+    for prefix, device in ends:
+        if is_shaped(prefix, device):
+            why = f"{device} of {container.name} is shaped already; remove that qdisc first"
+            raise impossible(why)
+        active.keep(partial(undo, prefix, device))
+        host.run(*prefix, "tc", "qdisc", "add", "dev", device, "root", *how)
 
-        Raises:
-            DilocoError: FAULT_IMPOSSIBLE.
-        """
-        links = self._links(container)
-        how = discipline(fault)
-        if fault.fault is not FaultKind.BANDWIDTH and self._host.refusal(*how):
-            held = self._hold(self._host, container, links, fault)
-            self._held.setdefault(number, []).append(held)
-            keep(held.end)
-            held.begin()
-            return
-        for link in links:
-            self._shape(container, container.inside(), link.inside, how, keep)
-            if goes_both_ways(fault):
-                self._shape(container, [], link.outside, how, keep)
 
-    def check(self, number: int) -> None:
-        """Checks that a healed fault stayed in effect for its whole duration.
+def check_own_network(host: Host, container: LinkedContainer) -> None:
+    """Raises DilocoError (FAULT_IMPOSSIBLE) for a container in the host's network."""
+    if host.shares_network(container.pid):
+        raise impossible(f"{container.name} is in the network of the host; give it one of its own")
 
-        Raises:
-            DilocoError: FAULT_IMPOSSIBLE if it did not.
-        """
-        problems = [held.problem for held in self._held.pop(number, []) if held.problem]
-        if problems:
-            raise DilocoError(Reason.FAULT_IMPOSSIBLE, "; ".join(problems))
 
-    def _links(self, container: LinkedContainer) -> list[VethPair]:
-        name = container.name
-        if self._host.shares_network(container.pid):
-            raise _impossible(f"{name} is in the network of the host; give it one of its own")
-        text = self._host.run(*container.inside("ip", "-o", "link"))
-        ends = {
-            (index, peer): device
-            for index, device, peer in _LINK.findall(self._host.run("ip", "-o", "link"))
-        }
-        found = []
-        for index, device, peer in _LINK.findall(text):
-            if (peer, index) not in ends:
-                raise _impossible(f"the other end of {device} of {name} is not on this host")
-            found.append(VethPair(inside=device, outside=ends[peer, index]))
-        if not found:
-            raise _impossible(f"{name} has no link now")
-        return found
-
-    def _shape(
-        self,
-        container: LinkedContainer,
-        prefix: Sequence[str],
-        device: str,
-        how: Sequence[str],
-        keep: Keep,
-    ) -> None:
-        def is_shaped() -> bool:
-            try:
-                shown = self._host.run(*prefix, "tc", "qdisc", "show", "dev", device)
-            except DilocoError as error:
-                if "Cannot find device" in error.message:
-                    return False
-                raise
-            return _SHAPED.search(shown) is not None
-
-        def undo() -> None:
-            # A restarted container has new, undisturbed links.
-            if self._host.owns(container.pid, container.container_id) and is_shaped():
-                self._host.run(*prefix, "tc", "qdisc", "del", "dev", device, "root")
-
-        if is_shaped():
-            raise _impossible(
-                f"{device} of {container.name} is shaped already; remove that qdisc first"
-            )
-        keep(undo)
-        self._host.run(*prefix, "tc", "qdisc", "add", "dev", device, "root", *how)
+def _veth_pairs(host: Host, container: LinkedContainer) -> dict[str, str]:
+    """Returns the host's end of each of a container's links, by the device in the container."""
+    check_own_network(host, container)
+    inside = _LINK.findall(host.run(*container.inside("ip", "-o", "link")))
+    outside = _LINK.findall(host.run("ip", "-o", "link"))
+    ends = {(index, peer): device for index, device, peer in outside}
+    if not inside:
+        raise impossible(f"{container.name} has no link now")
+    for index, device, peer in inside:
+        if (peer, index) not in ends:
+            raise impossible(f"the other end of {device} of {container.name} is not on this host")
+    return {device: ends[peer, index] for index, device, peer in inside}
 
 
 class PacketDelay:
@@ -155,21 +121,17 @@ class PacketDelay:
     """
 
     def __init__(
-        self, host: Host, container: LinkedContainer, links: Sequence[VethPair], fault: Fault
+        self, host: Host, container: LinkedContainer, devices: Sequence[str], fault: Fault
     ) -> None:
         self.problem = ""
         self._host = host
         self._name = container.name
-        self._both = goes_both_ways(fault)
-        self._ipv6 = container.ipv6
-        self._devices = [link.outside for link in links]
-        self._command = [
-            *(sys.executable, "-m", packet_delay.__name__),
-            *("--delay-s", str(fault.delay_s or 0.0), "--share", str(fault.share or 0.0)),
-            *(["--both"] if self._both else []),
-            *(["--ipv6"] if self._ipv6 else []),
-            *self._devices,
-        ]
+        self._rules = partial(
+            make_rules, devices=devices, both=goes_both_ways(fault), ipv6=container.ipv6
+        )
+        line = {"delay_s": fault.delay_s or 0.0, "share": fault.share or 0.0}
+        arguments = map(json.dumps, (line, self._rules.keywords))
+        self._command = [sys.executable, "-m", packet_delay.__name__, *arguments]
         self.process: subprocess.Popen[bytes] | None = None
         self._output = b""
 
@@ -193,10 +155,10 @@ class PacketDelay:
         while f"\n{READY}\n".encode() not in self._output:
             wait_s = max(give_up - time.monotonic(), 0.0)
             if not select.select([output], [], [], wait_s)[0]:
-                raise _impossible(f"packets of {self._name} are not held within {_BEGIN_S:g} s")
+                raise impossible(f"packets of {self._name} are not held within {_BEGIN_S:g} s")
             chunk = os.read(output.fileno(), 1024)
             if not chunk:
-                raise _impossible(f"packets of {self._name} cannot be held: {self._last_error()}")
+                raise impossible(f"packets of {self._name} cannot be held: {self._last_error()}")
             self._output += chunk
 
     def end(self) -> None:
@@ -218,18 +180,15 @@ class PacketDelay:
         # A killed process could not remove its own rules.
         queue = self._output.partition(b"\n")[0]
         if process.returncode != 0 and queue.isdigit():
-            rules = make_rules(int(queue), self._devices, both=self._both, ipv6=self._ipv6)
-            remove_rules(self._host, rules)
+            remove_rules(self._host, self._rules(int(queue)))
         self.process = None
 
     def _last_error(self) -> str:
         assert self.process is not None, "it was started"
         assert self.process.stderr is not None, "a pipe"
-        lines = self.process.stderr.read().decode(errors="replace").split("\n")
-        self.process.wait()
-        return next(
-            (line for line in reversed(lines) if line), f"exit code {self.process.returncode}"
-        )
+        lines = self.process.stderr.read().decode(errors="replace").strip().split("\n")
+        code = self.process.wait()
+        return lines[-1] or f"exit code {code}"
 
 
 def discipline(fault: Fault) -> list[str]:
@@ -246,7 +205,3 @@ def discipline(fault: Fault) -> list[str]:
 def goes_both_ways(fault: Fault) -> bool:
     """Returns whether the fault affects incoming as well as outgoing packets."""
     return fault.fault is not FaultKind.LOSS
-
-
-def _impossible(why: str) -> DilocoError:
-    return DilocoError(Reason.FAULT_IMPOSSIBLE, why)

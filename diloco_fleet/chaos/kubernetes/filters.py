@@ -19,18 +19,24 @@ import secrets
 import time
 from collections.abc import Iterable, Set
 from contextlib import suppress
-from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason
-from diloco_fleet.admin.kubernetes.cluster import Cluster, Object, is_over, may_be_gone, name_of
+from diloco_fleet.admin.kubernetes.cluster import (
+    Cluster,
+    Object,
+    is_over,
+    may_be_gone,
+    name_of,
+)
 from diloco_fleet.admin.kubernetes.kubectl import ConflictError
+from diloco_fleet.chaos.conductor import Begin
 from diloco_fleet.chaos.kubernetes.fleet import KubernetesFleet, main_container, role_of
-from diloco_fleet.chaos.kubernetes.partition import Separation
+from diloco_fleet.chaos.kubernetes.partition import Partition
 from diloco_fleet.chaos.network import packet_filter
 from diloco_fleet.chaos.targets import REDIS, is_relay, is_shard
-from diloco_fleet.chaos.undo import Keep
+from diloco_fleet.chaos.undo import ActiveFault, impossible
 from diloco_fleet.run_files import is_synchronizer
 
 _PREFIX: Final = "chaos-filter-"
@@ -49,43 +55,28 @@ _POLL_S: Final = 0.2
 _KILLED: Final = 137
 
 
-@dataclass(slots=True)
-class _Filtering:
-    """The filters of one partition.
-
-    Attributes:
-        cut: the partition.
-        keep: registers the removal of a filter.
-        container: the name of its container in each pod.
-        rules: the rules in force, by pod uid; empty while the pod's container starts.
-    """
-
-    cut: Separation
-    keep: Keep
-    container: str = field(default_factory=lambda: _PREFIX + secrets.token_hex(4))
-    rules: dict[str, str] = field(default_factory=dict)
-
-
-class FilterBarrier:
-    """A `Barrier` of packet filters."""
+class FilterPartition(Partition):
+    """A partition by packet filters."""
 
     leak_cause = "it connects through a port or address that the packet filter does not know"
-    cuts_one_way = True
 
-    def __init__(self, fleet: KubernetesFleet) -> None:
-        self._fleet = fleet
-        self._active: dict[int, _Filtering] = {}
+    def __init__(self, fleet: KubernetesFleet, action: Begin, active: ActiveFault) -> None:
+        super().__init__(fleet, action, active)
+        self._container = _PREFIX + secrets.token_hex(4)
+        self._in_force: dict[str, str] = {}
+        """The rules by pod uid; empty while the pod's container starts."""
 
-    def refusal(self) -> str:
-        """See `Barrier.refusal`. A dry run asks each cluster's authorization and admission."""
+    @classmethod
+    def refusal(cls, fleet: KubernetesFleet) -> str:
+        """See `Partition.refusal`. A dry run asks each cluster's authorization and admission."""
         # Admission treats the pods of a namespace alike, so the first that still exists answers.
         admitting: set[Cluster] = set()
-        for cluster, pod in self._live_pods(sorted(self._fleet.names())):
+        for cluster, pod in _live_pods(fleet, sorted(fleet.names)):
             if cluster in admitting:
                 continue
             if ":" in _address(pod):
                 return f"the packet filter needs IPv4, and {cluster.where} has IPv6"
-            container = self._container(f"{_PREFIX}trial", pod, 0.0)
+            container = _container(fleet, f"{_PREFIX}trial", pod, 0.0)
             try:
                 with may_be_gone():
                     cluster.add_ephemeral_container(name_of(pod), container, dry_run=True)
@@ -100,63 +91,50 @@ class FilterBarrier:
                 )
         return ""
 
-    def build(self, cut: Separation, keep: Keep) -> None:
-        """See `Barrier.build`. Returns when every isolated pod has its filter."""
-        filtering = self._active[cut.number] = _Filtering(cut, keep)
-        keep(lambda: self._active.pop(cut.number))
+    def _build(self) -> None:
+        """Returns when every isolated pod has its filter."""
         deadline = time.monotonic() + _START_S
         is_late = False
-        while waiting := self._advance(filtering):
+        while waiting := "; ".join(self.maintain()):
             if is_late:
-                raise DilocoError(
-                    Reason.FAULT_IMPOSSIBLE,
-                    f"no packet filter started within {_START_S:g} s in {'; '.join(waiting)}",
-                )
+                raise impossible(f"no packet filter started within {_START_S:g} s in {waiting}")
             is_late = time.monotonic() > deadline
             time.sleep(_POLL_S)
             self._fleet.refresh()
 
-    def maintain(self) -> None:
-        """See `Barrier.maintain`."""
-        for filtering in self._active.values():
-            self._advance(filtering)
-
-    def _advance(self, filtering: _Filtering) -> list[str]:
+    def maintain(self) -> list[str]:
         """Takes the next step in each isolated pod, and describes those without a filter."""
         waiting = []
-        for name in sorted(filtering.cut.one):
-            rules = json.dumps(self._rules(name, filtering.cut))
-            for cluster, pod in self._live_pods([name]):
+        for name in sorted(self.one):
+            rules = json.dumps(self._rules(name))
+            for cluster, pod in _live_pods(self._fleet, [name]):
                 # The next refresh shows what became of a pod that changed meanwhile.
                 with may_be_gone(), suppress(ConflictError):
-                    self._advance_pod(filtering, cluster, pod, rules)
-                if not filtering.rules.get(pod["metadata"]["uid"]):
-                    state = _state(pod, filtering.container).get("waiting", {})
+                    self._advance(cluster, pod, rules)
+                if not self._in_force.get(pod["metadata"]["uid"]):
+                    state = _state(pod, self._container).get("waiting", {})
                     why = state.get("message") or state.get("reason") or "no status"
                     waiting.append(f"pod {name_of(pod)}: {why}")
         return waiting
 
-    def _advance_pod(
-        self, filtering: _Filtering, cluster: Cluster, pod: Object, rules: str
-    ) -> None:
+    def _advance(self, cluster: Cluster, pod: Object, rules: str) -> None:
+        name = name_of(pod)
         uid = pod["metadata"]["uid"]
-        container = filtering.container
-        if uid not in filtering.rules:
-            filtering.keep(partial(remove_filter, cluster, name_of(pod), container))
-            seconds = _START_S + filtering.cut.duration_s + _OVERTIME_S
-            cluster.add_ephemeral_container(name_of(pod), self._container(container, pod, seconds))
-            filtering.rules[uid] = ""
-        state = _state(pod, container)
+        if uid not in self._in_force:
+            self._active.keep(partial(remove_filter, cluster, name, self._container))
+            seconds = _START_S + (self._action.fault.duration_s or 0.0) + _OVERTIME_S
+            container = _container(self._fleet, self._container, pod, seconds)
+            cluster.add_ephemeral_container(name, container)
+            self._in_force[uid] = ""
+        state = _state(pod, self._container)
         if (ended := state.get("terminated", {})).get("exitCode"):
             why = " ".join((ended.get("message") or f"exit code {ended['exitCode']}").split())
-            raise DilocoError(
-                Reason.FAULT_IMPOSSIBLE, f"the packet filter of pod {name_of(pod)} failed: {why}"
-            )
-        if "running" in state and filtering.rules[uid] != rules:
-            _run(cluster, name_of(pod), container, "apply", rules)
-            filtering.rules[uid] = rules
+            raise impossible(f"the packet filter of pod {name} failed: {why}")
+        if "running" in state and self._in_force[uid] != rules:
+            _run(cluster, name, self._container, "apply", rules)
+            self._in_force[uid] = rules
 
-    def _rules(self, name: str, cut: Separation) -> Object:
+    def _rules(self, name: str) -> Object:
         """Returns the arguments of `packet_filter.apply` for an isolated process.
 
         Address translation hides which process of another cluster has opened a connection. A server
@@ -164,21 +142,21 @@ class FilterBarrier:
         """
         fleet = self._fleet
         # Clients never connect to each other, except within an island.
-        peers = {x for x in fleet.names() if _serves(name) or _serves(x)}
+        peers = {x for x in fleet.names if _serves(name) or _serves(x)}
         remote = {x for x in peers if fleet.cluster(x) is not fleet.cluster(name)}
-        accepts_remote = bool(remote) and not remote & cut.other
+        accepts_remote = bool(remote) and not remote & self.other
 
         def hosts(names: Set[str]) -> list[str]:
-            local = self._live_pods(x for x in names if x not in remote)
+            local = _live_pods(fleet, names - remote)
             found = {_address(pod) for _, pod in local} | set(map(self._service, names))
             return sorted(found - {""})
 
         return {
-            "deny": hosts(peers & cut.other),
-            "allow": hosts((peers - cut.other) | {name}),
-            "remote_ports": _ports(fleet.pods(fleet.names()).values()),
+            "deny": hosts(peers & self.other),
+            "allow": hosts((peers - self.other) | {name}),
+            "remote_ports": _ports(fleet.pods(fleet.names).values()),
             "local_ports": [] if accepts_remote else _ports(fleet.pods([name]).values()),
-            "direction": cut.direction,
+            "direction": self._action.fault.direction,
         }
 
     def _service(self, name: str) -> str:
@@ -189,38 +167,40 @@ class FilterBarrier:
             return ""
         return self._fleet.stable_pod(name) if _serves(name) else ""
 
-    def _live_pods(self, names: Iterable[str]) -> list[tuple[Cluster, Object]]:
-        return [
-            (self._fleet.cluster(name), pod)
-            for name in names
-            for pod in self._fleet.members(name)
-            if not _is_ending(pod)
-        ]
 
-    def _container(self, name: str, pod: Object, seconds: float) -> Object:
-        """Returns the ephemeral container for a pod. The pod's image is on its node already."""
-        image_of = pod
-        if role_of(pod) == REDIS:  # Its image has no Python.
-            others = self._fleet.pods(sorted(filter(is_synchronizer, self._fleet.names())))
-            image_of = next(iter(others.values()), pod)
-        return {
-            "name": name,
-            "image": main_container(image_of).get("image", ""),
-            "imagePullPolicy": "IfNotPresent",
-            "command": [*_COMMAND, "hold", name, f"{seconds:g}"],
-            "env": [{"name": _SOURCE, "value": inspect.getsource(packet_filter)}],
-            # Without CAP_DAC_OVERRIDE, root cannot enter the image's own working directory.
-            "workingDir": "/",
-            "terminationMessagePolicy": "FallbackToLogsOnError",
-            # Kubernetes grants added capabilities only to root.
-            "securityContext": {
-                "runAsUser": 0,
-                "runAsNonRoot": False,
-                "allowPrivilegeEscalation": False,
-                "readOnlyRootFilesystem": True,
-                "capabilities": {"drop": ["ALL"], "add": ["NET_ADMIN"]},
-            },
-        }
+def _live_pods(fleet: KubernetesFleet, names: Iterable[str]) -> list[tuple[Cluster, Object]]:
+    return [
+        (fleet.cluster(name), pod)
+        for name in names
+        for pod in fleet.members(name)
+        if not _is_ending(pod)
+    ]
+
+
+def _container(fleet: KubernetesFleet, name: str, pod: Object, seconds: float) -> Object:
+    """Returns the ephemeral container for a pod. The pod's image is on its node already."""
+    image_of = pod
+    if role_of(pod) == REDIS:  # Its image has no Python.
+        others = fleet.pods(sorted(filter(is_synchronizer, fleet.names)))
+        image_of = next(iter(others.values()), pod)
+    return {
+        "name": name,
+        "image": main_container(image_of).get("image", ""),
+        "imagePullPolicy": "IfNotPresent",
+        "command": [*_COMMAND, "hold", name, f"{seconds:g}"],
+        "env": [{"name": _SOURCE, "value": inspect.getsource(packet_filter)}],
+        # Without CAP_DAC_OVERRIDE, root cannot enter the image's own working directory.
+        "workingDir": "/",
+        "terminationMessagePolicy": "FallbackToLogsOnError",
+        # Kubernetes grants added capabilities only to root.
+        "securityContext": {
+            "runAsUser": 0,
+            "runAsNonRoot": False,
+            "allowPrivilegeEscalation": False,
+            "readOnlyRootFilesystem": True,
+            "capabilities": {"drop": ["ALL"], "add": ["NET_ADMIN"]},
+        },
+    }
 
 
 def running_filters(pod: Object) -> list[str]:
@@ -241,10 +221,9 @@ def remove_filter(cluster: Cluster, name: str, container: str) -> None:
         if "running" in state:
             _run(cluster, name, container, "remove")
         elif state.get("terminated", {}).get("exitCode") == _KILLED and not _is_ending(pod):
-            raise DilocoError(
-                Reason.FAULT_IMPOSSIBLE,
+            raise impossible(
                 f"container {container} was killed and left its packet filter; delete pod {name} "
-                f"in {cluster.where}",
+                f"in {cluster.where}"
             )
 
 
@@ -252,9 +231,7 @@ def _run(cluster: Cluster, pod: str, container: str, command: str, *arguments: s
     code, output = cluster.execute(pod, container, [*_COMMAND, command, container, *arguments])
     if code != 0:
         why = " ".join(output.split()) or "the command was interrupted"
-        raise DilocoError(
-            Reason.FAULT_IMPOSSIBLE, f"cannot {command} the packet filter of pod {pod}: {why}"
-        )
+        raise impossible(f"cannot {command} the packet filter of pod {pod}: {why}")
 
 
 def _serves(name: str) -> bool:

@@ -10,6 +10,7 @@ for all pods at the end. Each call reads only what is new, and `written` returns
 
 import re
 import shlex
+import time
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
@@ -28,6 +29,7 @@ from diloco_fleet.admin.kubernetes.cluster import (
     name_of,
 )
 from diloco_fleet.chaos.naming import Slot, name_slots
+from diloco_fleet.chaos.sample import Sample
 from diloco_fleet.chaos.targets import is_learner
 from diloco_fleet.run_files import is_synchronizer
 
@@ -43,6 +45,9 @@ class KubernetesFleet:
     and the first stands for it. Learners are numbered by cluster and Job, and synchronizers by
     ordinal.
 
+    Attributes:
+        names: the names of all processes, including those without a pod.
+
     Raises:
         UsageError: TARGET_NOT_FOUND if there is no such fleet, or a part of it is missing.
     """
@@ -50,6 +55,7 @@ class KubernetesFleet:
     def __init__(self, clusters: Sequence[Cluster]) -> None:
         self.clusters = tuple(clusters)
         self._slots = self._find_slots()
+        self.names = frozenset(self._slots)
         self._pods: dict[str, Object] = {}
         self._members: dict[str, list[Object]] = {}
         self._present: set[str] = set()
@@ -110,17 +116,13 @@ class KubernetesFleet:
         for name, pod in here.items():
             before = self._pods.get(name)
             if before is not None and _meta(before, "uid") != _meta(pod, "uid"):
-                self._restarts[name] += num_restarts(before)
+                self._restarts[name] += _num_restarts(before)
                 if self._awaited[name] > 0:
                     self._awaited[name] -= 1
                 else:
                     self._restarts[name] += 1
         self._present = set(here)
         self._pods |= here
-
-    def names(self) -> frozenset[str]:
-        """Returns the names of all processes, including those without a pod."""
-        return frozenset(self._slots)
 
     def names_in(self, cluster: Cluster) -> list[str]:
         """Returns the names of one cluster's processes."""
@@ -150,9 +152,22 @@ class KubernetesFleet:
         """Returns the pods at the last `refresh` by name, omitting missing ones."""
         return {name: self._pods[name] for name in names if name in self._present}
 
-    def running(self) -> list[str]:
-        """Returns the names that were running or frozen at the last `refresh`."""
-        return [name for name in self._present if _runs(self._pods[name])]
+    def sample(self) -> Sample:
+        """Returns the pods at the last `refresh`. A frozen one counts as running.
+
+        A new pod counts as a restart. Nodes are named ``CONTEXT/NODE`` or ``NODE``.
+        """
+        pods = self.pods(self.names)
+        return Sample(
+            at_s=time.monotonic(),
+            running=frozenset(name for name, pod in pods.items() if _runs(pod)),
+            restarts={x: self._restarts[x] + _num_restarts(pod) for x, pod in self._pods.items()},
+            nodes={
+                name: f"{self.cluster(name).context}/{node}".removeprefix("/")
+                for name, pod in pods.items()
+                if (node := pod["spec"].get("nodeName"))
+            },
+        )
 
     def has_ended(self) -> bool:
         """Whether no learner ran at the last `refresh`, and no Job is left that would start one.
@@ -160,26 +175,13 @@ class KubernetesFleet:
         Raises:
             DilocoError: ENGINE_UNAVAILABLE.
         """
-        if any(map(is_learner, self.running())):
+        if any(map(is_learner, self.sample().running)):
             return False
         return not any(map(is_learner, self._find_slots()))
-
-    def restarts(self) -> dict[str, int]:
-        """Returns the restarts per process at the last `refresh`, including new pods."""
-        return {name: self._restarts[name] + num_restarts(pod) for name, pod in self._pods.items()}
 
     def await_another(self, name: str) -> None:
         """Marks the next pod of a name as expected, so that it does not count as a crash."""
         self._awaited[name] += 1
-
-    def nodes(self) -> dict[str, str]:
-        """Returns the node of each pod at the last `refresh`, as ``CONTEXT/NODE`` or ``NODE``."""
-        placed = {name: self._pods[name]["spec"].get("nodeName", "") for name in self._present}
-        return {
-            name: f"{self.cluster(name).context}/{node}".removeprefix("/")
-            for name, node in placed.items()
-            if node
-        }
 
     def has_shard_services(self) -> bool:
         """Whether each shard is reached at a Service of its pod's name, as behind the router."""
@@ -268,7 +270,8 @@ class KubernetesFleet:
                 rotated.add(journal)
             if path in rotated:
                 continue  # It was read from the offset of the file that is now this segment.
-            writer = _stem(journal) if _run_dir(name, self._pods[name]) else name
+            stem = journal.rpartition("/")[2].removesuffix(".jsonl")
+            writer = stem if _run_dir(name, self._pods[name]) else name
             # An incomplete last line is read again next time, or lost with its pod.
             whole = text.rpartition("\n")[0] + "\n" if "\n" in text else ""
             read[path] = read.get(path, 0) + len(whole.encode())
@@ -296,7 +299,7 @@ def shares_processes(pod: Object) -> bool:
     return bool(pod["spec"].get("shareProcessNamespace"))
 
 
-def num_restarts(pod: Object) -> int:
+def _num_restarts(pod: Object) -> int:
     """How often the containers of a pod were started again."""
     statuses = pod.get("status", {}).get("containerStatuses") or []
     return sum(int(status.get("restartCount", 0)) for status in statuses)
@@ -375,7 +378,3 @@ def _setting(pod: Object, variable: str) -> str:
     """Returns a variable from the main container's environment; empty if it is unset."""
     env = main_container(pod).get("env") or []
     return next((x.get("value", "") for x in env if x["name"] == variable), "")
-
-
-def _stem(path: str) -> str:
-    return path.rpartition("/")[2].removesuffix(".jsonl")

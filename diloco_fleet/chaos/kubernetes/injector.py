@@ -3,7 +3,7 @@
 An experiment holds the namespaces' Leases, and uses the injector in this order:
 
 1. `refusal` checks each fault against the user's permissions and the fleet's pods. For a partition,
-   it also chooses the barrier.
+   it also chooses the way to cut.
 2. Entering the injector connects to the synchronizers.
 3. `look` samples the fleet. Once a second, it also lists the pods, extends the partitions to new
    ones, and retries blocked evictions. `begin` and `heal` are called between two looks.
@@ -19,6 +19,7 @@ applies. Otherwise the pod is deleted without a grace period.
 
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import ClassVar, Final
 
@@ -29,25 +30,29 @@ from diloco_fleet.admin.kubernetes.kubectl import Forward
 from diloco_fleet.admin.status import Seen
 from diloco_fleet.chaos.conductor import Begin
 from diloco_fleet.chaos.injector import Injector
-from diloco_fleet.chaos.kubernetes.filters import FilterBarrier
+from diloco_fleet.chaos.kubernetes.filters import FilterPartition
 from diloco_fleet.chaos.kubernetes.fleet import KubernetesFleet, shares_processes
-from diloco_fleet.chaos.kubernetes.nodes import Drains
-from diloco_fleet.chaos.kubernetes.partition import Barrier, KubernetesPartitions
+from diloco_fleet.chaos.kubernetes.nodes import drain
+from diloco_fleet.chaos.kubernetes.partition import Partition
 from diloco_fleet.chaos.kubernetes.pods import empty_redis, freeze, scale_away, signal_pod
-from diloco_fleet.chaos.kubernetes.policies import PolicyBarrier
+from diloco_fleet.chaos.kubernetes.policies import PolicyPartition
 from diloco_fleet.chaos.naming import parse_named, with_names
-from diloco_fleet.chaos.sample import Sample
-from diloco_fleet.chaos.scenario import OF_FILES, TERMINATING, Fault, FaultKind
-from diloco_fleet.chaos.targets import REDIS, possible_targets
+from diloco_fleet.chaos.sample import ALL_ENDED, Sample
+from diloco_fleet.chaos.scenario import OF_FILES, TERMINATING, Direction, Fault, FaultKind
+from diloco_fleet.chaos.targets import REDIS, REST, is_learner, is_relay, possible_targets
+from diloco_fleet.chaos.undo import ActiveFault, impossible
 from diloco_fleet.chaos.watch import Watch, with_answers
 from diloco_fleet.report.records import RunMetrics
-from diloco_fleet.run_files import is_synchronizer
+from diloco_fleet.run_files import EVALUATOR, is_synchronizer
 
 _LOOK_S: Final = 1.0
 _PATIENCE_S: Final = 30.0
 """How long an unreachable cluster is tolerated. The known pod state may be this old."""
 
-_ALL_ENDED: Final = "no learner runs any more; is the run complete?"
+_PARTITIONS: Final[Mapping[str, type[Partition]]] = {
+    "filter": FilterPartition,
+    "policy": PolicyPartition,
+}
 _NEVER: Final[Mapping[FaultKind, str]] = {
     FaultKind.DISK_FULL: "a store lies on a volume of the cluster, which must not be filled; use "
     "injector process or docker",
@@ -94,14 +99,9 @@ class KubernetesInjector(Injector):
     ) -> None:
         super().__init__()
         self._fleet = KubernetesFleet(clusters)
-        barriers: dict[str, Barrier] = {
-            "filter": FilterBarrier(self._fleet),
-            "policy": PolicyBarrier(self._fleet),
-        }
-        self._partitions = KubernetesPartitions(
-            self._fleet, [x for name, x in barriers.items() if partition in {name, "auto"}]
-        )
-        self._drains = {cluster: Drains(cluster) for cluster in clusters}
+        self.names = self._fleet.names
+        self._ways = [way for name, way in _PARTITIONS.items() if partition in {name, "auto"}]
+        self._way: type[Partition] | None = None
         self._given = tuple(addresses)
         self._security = security
         self._ids: dict[str, str] = {}
@@ -121,7 +121,7 @@ class KubernetesInjector(Injector):
         return (
             next(filter(None, (self._lacks_right(x, fault) for x in self._fleet.clusters)), "")
             or (self._freeze_refusal(fault) if kind is FaultKind.FREEZE else "")
-            or (self._partitions.refusal(fault) if kind is FaultKind.PARTITION else "")
+            or (self._partition_refusal(fault) if kind is FaultKind.PARTITION else "")
         )
 
     def _lacks_right(self, cluster: Cluster, fault: Fault) -> str:
@@ -136,7 +136,7 @@ class KubernetesInjector(Injector):
 
     def _freeze_refusal(self, fault: Fault) -> str:
         """Returns a message if a possible target cannot be frozen; otherwise empty."""
-        names = possible_targets(fault.who, self._fleet.names())
+        names = possible_targets(fault.who, self.names)
         for name, pod in self._fleet.pods(names).items():
             if not shares_processes(pod):
                 return (
@@ -145,14 +145,31 @@ class KubernetesInjector(Injector):
                 )
         return ""
 
-    def names(self) -> frozenset[str]:
-        """See `Injector.names`."""
-        return self._fleet.names()
+    def _partition_refusal(self, fault: Fault) -> str:
+        """Chooses the first way that the clusters support, and returns why it will not do."""
+        refusals = []
+        for way in self._ways:
+            if not (why := way.refusal(self._fleet)):
+                self._way = way
+                break
+            refusals.append(why)
+        else:
+            return "; alternatively, ".join(refusals)
+        if fault.direction is not Direction.BOTH and self._way is PolicyPartition:
+            return "a NetworkPolicy cannot cut only one direction; use --partition filter"
+        hub = (x for x in self.names - {EVALUATOR} if not (is_learner(x) or is_relay(x)))
+        has_bystanders = fault.must_be_exact and REST not in fault.targets
+        if has_bystanders and len(set(map(self._fleet.cluster, hub))) > 1:
+            return (
+                "the hub spans several clusters, and a pod cannot tell the senders of another "
+                "cluster apart; use injector process or docker"
+            )
+        return ""
 
     # -- watching ---------------------------------------------------------------------------------
 
     def _reach_fleet(self) -> Watch:
-        synchronizers = sorted(filter(is_synchronizer, self._fleet.names()))
+        synchronizers = sorted(filter(is_synchronizer, self.names))
         if self._given and len(self._given) != len(synchronizers):
             raise UsageError(
                 Reason.CONFIG_CONFLICT,
@@ -177,15 +194,10 @@ class KubernetesInjector(Injector):
         if now - self._tried_at_s > _LOOK_S:
             self._tried_at_s = now
             self._refresh(now, answers.values())
-        sample = Sample(
-            at_s=now,
-            running=frozenset(self._fleet.running()),
-            restarts=self._fleet.restarts(),
-            ended=_ALL_ENDED if self._has_ended else "",
-            nodes=self._fleet.nodes(),
-        )
+        sample = replace(self._fleet.sample(), ended=ALL_ENDED if self._has_ended else "")
         sample = with_names(with_answers(sample, answers), self._ids)
-        self._partitions.watch(sample)
+        for watch in (x for active in self._active.values() for x in active.watchers):
+            watch(sample)
         return sample
 
     def _refresh(self, now: float, answers: Iterable[Seen]) -> None:
@@ -193,9 +205,8 @@ class KubernetesInjector(Injector):
         try:
             self._fleet.refresh()
             self._has_ended = self._fleet.has_ended()
-            self._partitions.maintain()
-            for drains in self._drains.values():
-                drains.retry_evictions()
+            for keep_up in (x for active in self._active.values() for x in active.upkeep):
+                keep_up()
             self._note_ids(answers)
         except DilocoError as error:
             if error.reason is not Reason.ENGINE_UNAVAILABLE or now > self._seen_at_s + _PATIENCE_S:
@@ -212,36 +223,29 @@ class KubernetesInjector(Injector):
 
     # -- injecting --------------------------------------------------------------------------------
 
-    def begin(self, action: Begin) -> None:
-        """See `Injector.begin`."""
+    def _inject(self, action: Begin, active: ActiveFault) -> None:
         kind = action.fault.fault
         names = action.groups[0]
-        number = action.number
-        keep = partial(self._undo.add, number)
-        if kind in TERMINATING:
-            self._terminate(kind, names, number)
-        elif kind is FaultKind.FREEZE:
-            for name in names:
-                self._in_each_pod(name, partial(freeze, keep=keep))
+        if kind in TERMINATING:  # Their journals may vanish with the pods.
+            self._fleet.collect(names)
+        if kind is FaultKind.DRAIN:
+            for cluster in self._fleet.clusters:
+                pods = self._fleet.pods(x for x in names if self._fleet.cluster(x) is cluster)
+                drain(cluster, pods.values(), active)
         elif kind is FaultKind.PARTITION:
-            self._partitions.cut(action, keep)
+            why = self._partition_refusal(action.fault) if self._way is None else ""
+            if self._way is None:
+                raise impossible(why)
+            self._way(self._fleet, action, active).cut()
         elif kind is FaultKind.REDIS_LOSS:
             pod = self._fleet.pod(REDIS)
             self._fleet.await_another(REDIS)
-            scale_away(self._fleet.cluster(REDIS), self._fleet.workload(REDIS), pod, keep)
-        else:
+            scale_away(self._fleet.cluster(REDIS), self._fleet.workload(REDIS), pod, active.keep)
+        elif kind is FaultKind.REDIS_EMPTY:
             empty_redis(self._fleet.cluster(REDIS), self._fleet.pod(REDIS))
-
-    def _terminate(self, kind: FaultKind, names: Sequence[str], number: int) -> None:
-        # Their journals may vanish with the pods.
-        self._fleet.collect(names)
-        if kind is FaultKind.DRAIN:
-            for cluster, drains in self._drains.items():
-                pods = self._fleet.pods(x for x in names if self._fleet.cluster(x) is cluster)
-                drains.begin(number, list(pods.values()), partial(self._undo.add, number))
-            return
-        for name in names:
-            self._in_each_pod(name, partial(_terminate_pod, kind))
+        else:
+            for name in names:
+                self._in_each_pod(name, partial(_inject_into_pod, kind, active))
 
     def _in_each_pod(self, name: str, act: Callable[[Cluster, Object], None]) -> None:
         """Injects a fault into all pods of a process.
@@ -256,26 +260,18 @@ class KubernetesInjector(Injector):
                 with may_be_gone():
                     act(cluster, pod)
 
-    def heal(self, number: int) -> None:
-        """See `Injector.heal`."""
-        self._undo.heal(number)
-        problems = [
-            self._partitions.leaks(number),
-            *(x.kept(number) for x in self._drains.values()),
-        ]
-        if any(problems):
-            raise DilocoError(Reason.FAULT_IMPOSSIBLE, "; ".join(filter(None, problems)))
-
     # -- afterwards -------------------------------------------------------------------------------
 
     def metrics(self) -> RunMetrics:
         """See `Injector.metrics`."""
-        self._fleet.collect(self._fleet.names())
+        self._fleet.collect(self.names)
         return parse_named(self._fleet.written(), self._ids)
 
 
-def _terminate_pod(kind: FaultKind, cluster: Cluster, pod: Object) -> None:
-    if kind is FaultKind.EVICT:
+def _inject_into_pod(kind: FaultKind, active: ActiveFault, cluster: Cluster, pod: Object) -> None:
+    if kind is FaultKind.FREEZE:
+        freeze(cluster, pod, active.keep)
+    elif kind is FaultKind.EVICT:
         cluster.evict_pod(pod)
     elif kind is FaultKind.RESTART:
         cluster.delete_pod(pod)

@@ -13,7 +13,7 @@ from diloco_fleet.admin.kubernetes.cluster import (
 from diloco_fleet.chaos.kubernetes.fleet import main_container, role_of
 from diloco_fleet.chaos.kubernetes.partition import MARK
 from diloco_fleet.chaos.targets import LEARNER
-from diloco_fleet.chaos.undo import Keep
+from diloco_fleet.chaos.undo import Keep, impossible
 
 FROZEN: Final = f"{MARK}/frozen"
 """Label of a pod whose process is frozen."""
@@ -78,9 +78,7 @@ def signal_pod(cluster: Cluster, pod: Object, signal: str) -> None:
     if signal == "KILL" and code in _ENDED_WITH_IT:
         return
     if code is None:
-        raise DilocoError(
-            Reason.FAULT_IMPOSSIBLE, f"the connection to pod {name} ended during SIG{signal}"
-        )
+        raise impossible(f"the connection to pod {name} ended during SIG{signal}")
     if code:
         raise DilocoError(
             Reason.TARGET_NOT_FOUND,
@@ -152,7 +150,7 @@ def empty_redis(cluster: Cluster, pod: Object) -> None:
     code, output = cluster.execute(name, main_container(pod)["name"], command)
     output = " ".join(output.split())
     if code != 0 or output != "OK":
-        raise DilocoError(Reason.FAULT_IMPOSSIBLE, f"redis-cli in pod {name}: {output}")
+        raise impossible(f"redis-cli in pod {name}: {output}")
 
 
 def _redis_options(pod: Object) -> list[str]:

@@ -4,7 +4,7 @@ Policies can only allow traffic. A partitioned pod therefore gets a label that t
 policies exclude. Our policy selects that label and lists the peers that remain reachable. All other
 traffic of the pod is denied, including all traffic with other clusters.
 
-`build` creates the policy before any pod has the label, and the undo removes the labels before the
+The policy is created before any pod has the label, and the undo removes the labels before the
 policy, so that a pod never loses the peers that should remain. A recreated pod has no label, and is
 reachable until `maintain` sets it.
 """
@@ -20,8 +20,7 @@ from diloco_fleet.admin.kubernetes.cluster import (
     name_of,
 )
 from diloco_fleet.chaos.kubernetes.fleet import KubernetesFleet
-from diloco_fleet.chaos.kubernetes.partition import MARK, Separation
-from diloco_fleet.chaos.undo import Keep
+from diloco_fleet.chaos.kubernetes.partition import MARK, Partition
 
 CUT: Final = f"{MARK}/cut"
 """Label of a partitioned pod. Its value is the injection's number."""
@@ -30,66 +29,39 @@ MANAGED: Final = f"{MARK}/policy"
 """Label of the policies that implement partitions."""
 
 RIGHTS: Final = ("patch pods", *(f"{x} networkpolicies" for x in ("list", "create", "delete")))
-"""The permissions that this barrier needs."""
+"""The permissions that such a partition needs."""
 
 _DNS: Final = 53
 
 
-class PolicyBarrier:
-    """A `Barrier` of NetworkPolicies."""
+class PolicyPartition(Partition):
+    """A partition by NetworkPolicies, which cannot cut only one direction."""
 
     leak_cause = (
         "the cluster's network plug-in does not enforce NetworkPolicy, or not on open connections; "
         "use --partition filter"
     )
-    cuts_one_way = False
 
-    def __init__(self, fleet: KubernetesFleet) -> None:
-        self._fleet = fleet
-        self._cuts: dict[int, Separation] = {}
+    @classmethod
+    def refusal(cls, fleet: KubernetesFleet) -> str:
+        """See `Partition.refusal`. Names a missing right, or a policy that lets traffic cross."""
+        return next(filter(None, (_refusal_in(fleet, cluster) for cluster in fleet.clusters)), "")
 
-    def refusal(self) -> str:
-        """See `Barrier.refusal`. Names a missing right, or a policy that lets traffic cross."""
-        return next(filter(None, map(self._refusal_in, self._fleet.clusters)), "")
-
-    def _refusal_in(self, cluster: Cluster) -> str:
-        if why := cluster.refusal(RIGHTS):
-            return why
-        pods = self._fleet.pods(self._fleet.names_in(cluster)).values()
-        labels = [labels_of(pod) for pod in pods]
-        for policy in cluster.items("networkpolicies"):
-            name = name_of(policy)
-            spec = policy["spec"]
-            if MANAGED in labels_of(policy):
-                continue
-            if any(selects(spec.get("podSelector"), {**x, CUT: "0"}) for x in labels) and any(
-                _admits(rule, labels, cluster.namespace) for rule in _rules(spec)
-            ):
-                return (
-                    f"NetworkPolicy {name} in {cluster.where} must not select pods with the label "
-                    f"{CUT}, or traffic would cross the partition; the chart's policies show how"
-                )
-        return ""
-
-    def build(self, cut: Separation, keep: Keep) -> None:
-        """See `Barrier.build`."""
-        number = cut.number
-        policy = _policy(cut.number)
+    def _build(self) -> None:
+        number = self._action.number
+        policy = _policy(number)
         for cluster in self._fleet.clusters:
-            keep(partial(cluster.delete_policy, name_of(policy)))
+            self._active.keep(partial(cluster.delete_policy, name_of(policy)))
             cluster.call("POST", "networkpolicies", policy)
-            keep(partial(_unmark, cluster, _meets(number)))
-            keep(partial(_unmark, cluster, CUT, str(number)))
-        self._cuts[number] = cut
-        keep(lambda: self._cuts.pop(number))
+            self._active.keep(partial(_unmark, cluster, _meets(number), number))
+            self._active.keep(partial(_unmark, cluster, CUT, number))
         self.maintain()
 
     def maintain(self) -> None:
-        """See `Barrier.maintain`."""
-        for number, cut in self._cuts.items():
-            neutral = self._fleet.names() - cut.one - cut.other
-            self._mark(neutral, {_meets(number): str(number)})
-            self._mark(cut.one, {CUT: str(number)})
+        """See `Partition.maintain`."""
+        number = self._action.number
+        self._mark(self._fleet.names - self.one - self.other, {_meets(number): str(number)})
+        self._mark(self.one, {CUT: str(number)})
 
     def _mark(self, names: Iterable[str], labels: Mapping[str, str]) -> None:
         for name in names:
@@ -98,8 +70,28 @@ class PolicyBarrier:
                     self._fleet.cluster(name).mark_pod(name_of(pod), labels)
 
 
-def _unmark(cluster: Cluster, label: str, value: str = "") -> None:
-    for pod in cluster.pods(f"{label}={value}" if value else label):
+def _refusal_in(fleet: KubernetesFleet, cluster: Cluster) -> str:
+    if why := cluster.refusal(RIGHTS):
+        return why
+    pods = fleet.pods(fleet.names_in(cluster)).values()
+    labels = [labels_of(pod) for pod in pods]
+    for policy in cluster.items("networkpolicies"):
+        name = name_of(policy)
+        spec = policy["spec"]
+        if MANAGED in labels_of(policy):
+            continue
+        if any(selects(spec.get("podSelector"), {**x, CUT: "0"}) for x in labels) and any(
+            _admits(rule, labels, cluster.namespace) for rule in _rules(spec)
+        ):
+            return (
+                f"NetworkPolicy {name} in {cluster.where} must not select pods with the label "
+                f"{CUT}, or traffic would cross the partition; the chart's policies show how"
+            )
+    return ""
+
+
+def _unmark(cluster: Cluster, label: str, number: int) -> None:
+    for pod in cluster.pods(f"{label}={number}"):
         cluster.mark_pod(name_of(pod), {label: None})
 
 

@@ -1,32 +1,32 @@
 """Delays or drops packets on this machine's bridges, for kernels without netem.
 
-``python -m diloco_fleet.chaos.network.packet_delay --delay-s 0.05 --both veth1a2b3c`` binds an
-NFQUEUE, adds iptables rules for the links, and releases each packet after the delay. When standard
-input closes, it releases all packets and removes the rules, so it exits with its parent. If this
-process is killed, the rules pass all packets until the parent removes them.
+``python -m diloco_fleet.chaos.network.packet_delay LINE LINKS`` takes the arguments of `DelayLine`
+and of `make_rules` as JSON objects. It binds an NFQUEUE, adds iptables rules for the links, and
+releases each packet after the delay. When standard input closes, it releases all packets and
+removes the rules, so it exits with its parent. If this process is killed, the rules pass all
+packets until the parent removes them.
 
 The rules match packets that a bridge forwards. A packet held at the sender would count against its
 socket's buffer and block further sends.
 """
 
-import argparse
 import errno
+import json
 import math
-import os
 import random
 import select
 import signal
 import sys
 import time
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
 from decoupled_diloco import presence
 from decoupled_diloco.errors import DilocoError
-from diloco_fleet.chaos.host import Host, missing_right
+from diloco_fleet.chaos.host import Host
 from diloco_fleet.chaos.network.packet_queue import PacketQueue
 
 READY: Final = "ready"
@@ -102,14 +102,12 @@ def make_rules(queue: int, devices: Iterable[str], *, both: bool, ipv6: bool) ->
     """
     # Each direction uses its own chain. An accepted packet skips the rest of its chain, and must
     # not skip the rules of the receiving container.
+    chains = {"FORWARD": "--physdev-in"} | ({"POSTROUTING": "--physdev-out"} if both else {})
     return [
         Rule(program=program, chain=chain, match=(flag, device), queue=queue)
         for program in ((_IPV4, _IPV6) if ipv6 else (_IPV4,))
         for device in devices
-        for chain, flag in (
-            ("FORWARD", "--physdev-in"),
-            *([("POSTROUTING", "--physdev-out")] if both else []),
-        )
+        for chain, flag in chains.items()
     ]
 
 
@@ -129,20 +127,17 @@ def remove_rules(host: Host, rules: Iterable[Rule]) -> None:
 
 def refusal(host: Host) -> str:
     """Returns why packets cannot be held on this host; empty if they can. Changes nothing."""
-    why = host.refusal() or host.missing("nsenter", "unshare", "ip", _IPV4)
-    if why:
+    if why := host.refusal() or host.missing("nsenter", "unshare", "ip", _IPV4):
         return why
     switch = _BRIDGES / "bridge-nf-call-iptables"
     if not presence.exists(switch):
         return "the kernel of the host has no br_netfilter, so bridged packets pass no rule"
     if switch.read_text(encoding="ascii").strip() == "0":
         return "bridged packets pass no rule; set net.bridge.bridge-nf-call-iptables=1"
-    try:
-        for rule in make_rules(_QUEUES[0], ["probe"], both=True, ipv6=False):
-            host.run("unshare", "--net", *rule.command("--append"))
-    except DilocoError as error:
-        lacking = f"the host has no NFQUEUE or no physdev for iptables: {error.message}"
-        return missing_right(error) or lacking
+    lacking = "the host has no NFQUEUE or no physdev for iptables: "
+    for rule in make_rules(_QUEUES[0], ["probe"], both=True, ipv6=False):
+        if why := host.trial(*rule.command("--append"), lacking=lacking):
+            return why
     try:
         with bind(random.choice(_QUEUES)):
             return ""
@@ -165,30 +160,27 @@ def bind(first: int) -> PacketQueue:
     return PacketQueue(first + _TRIES - 1)
 
 
-def main(arguments: Sequence[str]) -> int:
-    """Holds packets until the standard input is closed; returns the exit code."""
-    options = _parse(arguments)
-    line = DelayLine(delay_s=options.delay_s, share=options.share)
+def main(line: str, links: str) -> None:
+    """Holds packets until the standard input is closed. Exits with a message if it cannot."""
     host = Host()
     rules = list[Rule]()
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))
     try:
         with bind(random.choice(_QUEUES)) as queue:
-            _print_line(str(queue.number))
-            rules += make_rules(queue.number, options.device, both=options.both, ipv6=options.ipv6)
+            print(queue.number, flush=True)  # noqa: T201
+            rules += make_rules(queue.number, **json.loads(links))
             for rule in rules:
                 host.run(*rule.command("--append"))
-            _print_line(READY)
-            _serve(queue, line)
+            print(READY, flush=True)  # noqa: T201
+            _serve(queue, DelayLine(**json.loads(line)))
     except DilocoError as error:
-        return _failed(error.message)
+        sys.exit(error.message)
     except OSError as error:
-        return _failed(f"packets cannot be held: {error.strerror}")
+        sys.exit(f"packets cannot be held: {error.strerror}")
     finally:
         signal.signal(signal.SIGTERM, signal.SIG_IGN)
         # The queue has no listener now, so the rules pass all packets until they are removed.
         remove_rules(host, rules)
-    return 0
 
 
 def _serve(queue: PacketQueue, line: DelayLine) -> None:
@@ -211,24 +203,5 @@ def _serve(queue: PacketQueue, line: DelayLine) -> None:
             queue.accept_up_to(last)
 
 
-def _failed(why: str) -> int:
-    sys.stderr.write(f"{why}\n")
-    return 1
-
-
-def _print_line(text: str) -> None:
-    os.write(sys.stdout.fileno(), f"{text}\n".encode())
-
-
-def _parse(arguments: Sequence[str]) -> argparse.Namespace:
-    parser = argparse.ArgumentParser(prog="packet_delay", description=__doc__)
-    parser.add_argument("--delay-s", type=float, default=0.0, help="how long each packet waits")
-    parser.add_argument("--share", type=float, default=0.0, help="share of packets to drop")
-    parser.add_argument("--both", action="store_true", help="also incoming packets")
-    parser.add_argument("--ipv6", action="store_true", help="also IPv6")
-    parser.add_argument("device", nargs="+", help="the host's end of a container's link")
-    return parser.parse_args(arguments)
-
-
 if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))
+    main(*sys.argv[1:])

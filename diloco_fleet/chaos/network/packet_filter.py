@@ -52,9 +52,9 @@ def apply(
     table: str,
     *,
     deny: Sequence[str],
-    allow: Sequence[str],
-    remote_ports: Sequence[int],
-    local_ports: Sequence[int],
+    allow: Sequence[str] = (),
+    remote_ports: Sequence[int] = (),
+    local_ports: Sequence[int] = (),
     direction: str = "both",
 ) -> None:
     """Replaces the table's rules atomically.

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final, Self
+from typing import Final
 
 QUEUE_PACKETS: Final = 20_000
 """Capacity of a queue in packets. The kernel drops the excess."""
@@ -131,8 +131,8 @@ def _packet_number(body: bytes) -> int:
         offset += size + -size % 4
 
 
-class PacketQueue:
-    """One NFQUEUE in this process's network namespace. Use as a context manager.
+class PacketQueue(socket.socket):
+    """One NFQUEUE in this process's network namespace. It is readable when packets have arrived.
 
     When it is closed or the process exits, the kernel drops the waiting packets. Rules with
     ``--queue-bypass`` then pass all traffic.
@@ -142,31 +142,19 @@ class PacketQueue:
     """
 
     def __init__(self, number: int) -> None:
+        super().__init__(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_NETFILTER)
         self.number = number
         self._waiting: list[int] = []
         self._answered = 0
-        self._socket = socket.socket(
-            socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_CLOEXEC, _NETLINK_NETFILTER
-        )
         try:
-            self._socket.bind((0, 0))
-            self._socket.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, _RECEIVE_BYTES)
+            self.bind((0, 0))
+            self.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, _RECEIVE_BYTES)
             # Packets that do not fit are dropped, as on a link, and not reported as an error.
-            self._socket.setsockopt(_SOL_NETLINK, _NETLINK_NO_ENOBUFS, 1)
+            self.setsockopt(_SOL_NETLINK, _NETLINK_NO_ENOBUFS, 1)
             self._set_up()
         except BaseException:
-            self._socket.close()
+            self.close()
             raise
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self._socket.close()
-
-    def fileno(self) -> int:
-        """Returns a descriptor for `select`, which is readable when packets have arrived."""
-        return self._socket.fileno()
 
     def arrived(self) -> list[int]:
         """Returns the numbers of the arrived packets without blocking."""
@@ -179,17 +167,17 @@ class PacketQueue:
 
     def accept_up_to(self, packet: int) -> None:
         """Accepts a packet and all earlier ones."""
-        self._socket.send(encode_accept_up_to(self.number, packet))
+        self.send(encode_accept_up_to(self.number, packet))
 
     def drop(self, packet: int) -> None:
         """Drops a packet."""
-        self._socket.send(encode_drop(self.number, packet))
+        self.send(encode_drop(self.number, packet))
 
     def _set_up(self) -> None:
-        self._socket.settimeout(_ANSWER_S)
+        self.settimeout(_ANSWER_S)
         try:
             for sequence, message in enumerate(encode_setup(self.number), start=1):
-                self._socket.send(message)
+                self.send(message)
                 while self._answered != sequence:
                     self._waiting += self._receive()
         except PermissionError as error:
@@ -197,10 +185,10 @@ class PacketQueue:
             if self.number in _bound():
                 raise OSError(errno.EADDRINUSE, os.strerror(errno.EADDRINUSE)) from error
             raise
-        self._socket.setblocking(False)
+        self.setblocking(False)
 
     def _receive(self) -> list[int]:
-        datagram, sender = self._socket.recvfrom(_DATAGRAM_BYTES)
+        datagram, sender = self.recvfrom(_DATAGRAM_BYTES)
         if sender[0] != 0:
             return []  # not the kernel
         packets = []

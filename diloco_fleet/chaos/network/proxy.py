@@ -19,7 +19,6 @@ import contextlib
 import socket
 import struct
 import threading
-from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from enum import StrEnum
@@ -109,70 +108,49 @@ class Direction:
         await self.until_open()
 
 
-class Pipe:
-    """Carries the bytes from one non-blocking socket to another, to the end of the stream."""
+async def _pipe(source: socket.socket, sink: socket.socket, direction: Direction) -> None:
+    """Carries the bytes from one non-blocking socket to another, then half-closes the sink.
 
-    def __init__(self, source: socket.socket, sink: socket.socket, direction: Direction) -> None:
-        self._source = source
-        self._sink = sink
-        self._direction = direction
-        self._queue: deque[tuple[float, bytes | OSError]] = deque()
-        self._queued_bytes = 0
-        self._moved = asyncio.Event()
+    Raises:
+        OSError: one of the sockets failed.
+    """
+    loop = asyncio.get_running_loop()
+    queue = asyncio.Queue[tuple[float, bytes]]()
+    queued_bytes = 0
+    delivered = asyncio.Event()
 
-    async def run(self) -> None:
-        """Relays until the source ends, then half-closes the sink.
+    async def read() -> OSError | None:
+        nonlocal queued_bytes
+        try:
+            while data := await loop.sock_recv(source, CHUNK_BYTES):
+                queue.put_nowait((loop.time(), data))
+                queued_bytes += len(data)
+                while queued_bytes >= BUFFER_BYTES:
+                    delivered.clear()
+                    await delivered.wait()
+        except OSError as error:
+            return error  # It travels behind the bytes that came before it.
+        finally:
+            queue.put_nowait((loop.time(), b""))
+        return None
 
-        Raises:
-            OSError: one of the sockets failed.
-        """
-        async with asyncio.TaskGroup() as group:
-            group.create_task(self._read())
-            group.create_task(self._write())
-
-    async def _read(self) -> None:
-        loop = asyncio.get_running_loop()
-        while True:
-            await self._until(lambda: self._queued_bytes < BUFFER_BYTES)
-            data: bytes | OSError
-            try:
-                data = await loop.sock_recv(self._source, CHUNK_BYTES)
-            except OSError as error:
-                data = error  # it travels behind the bytes that came before it
-            else:
-                self._queued_bytes += len(data)
-            self._queue.append((loop.time(), data))
-            self._moved.set()
-            if not data or isinstance(data, OSError):
-                return
-
-    async def _write(self) -> None:
-        loop = asyncio.get_running_loop()
-        while True:
-            await self._until(lambda: bool(self._queue))
-            arrived, data = self._queue[0]
-            if isinstance(data, OSError):
-                await self._direction.admit(arrived, 0)
-                raise data
-            if not data:
-                await self._direction.admit(arrived, 0)
-                self._sink.shutdown(socket.SHUT_WR)
-                return
+    async with asyncio.TaskGroup() as group:
+        reading = group.create_task(read())
+        arrived, data = await queue.get()
+        while data:
             begin = 0
-            while part := data[begin : begin + self._direction.slice_bytes]:
-                await self._direction.admit(arrived, len(part))
-                await loop.sock_sendall(self._sink, part)
-                self._direction.num_bytes += len(part)
+            while part := data[begin : begin + direction.slice_bytes]:
+                await direction.admit(arrived, len(part))
+                await loop.sock_sendall(sink, part)
+                direction.num_bytes += len(part)
                 begin += len(part)
-            self._queue.popleft()
-            self._queued_bytes -= len(data)
-            self._moved.set()
-
-    async def _until(self, condition: Callable[[], bool]) -> None:
-        """Waits for a condition on the queue; one of reader and writer waits at a time."""
-        while not condition():
-            self._moved.clear()
-            await self._moved.wait()
+            queued_bytes -= len(data)
+            delivered.set()
+            arrived, data = await queue.get()
+        await direction.admit(arrived, 0)
+    if failure := reading.result():
+        raise failure
+    sink.shutdown(socket.SHUT_WR)
 
 
 class Way(StrEnum):
@@ -298,8 +276,8 @@ class ProxiedLink:
             await self.ways[Way.UP].until_open()
             server = await _connect(self._target)
             async with asyncio.TaskGroup() as group:
-                group.create_task(Pipe(client, server, self.ways[Way.UP]).run())
-                group.create_task(Pipe(server, client, self.ways[Way.DOWN]).run())
+                group.create_task(_pipe(client, server, self.ways[Way.UP]))
+                group.create_task(_pipe(server, client, self.ways[Way.DOWN]))
             ended = True
         except* OSError:
             pass  # one end broke: so does the other one, below

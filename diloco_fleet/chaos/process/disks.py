@@ -1,21 +1,23 @@
-"""Mounts small tmpfs disks for the disk-full fault.
+"""Faults of local storage: a full disk, a damaged file, and a folder of snapshots that hangs.
 
-The mounts are in a private namespace, so they disappear when this process and its children exit.
+Only the full disk needs privileges. It is a small tmpfs in a private mount namespace, so it
+disappears when this process and its children exit.
 """
 
-import contextlib
 import os
 import shutil
 import subprocess
-import sys
 import threading
 import time
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
 from decoupled_diloco import presence
 from decoupled_diloco.errors import DilocoError, Reason
-from decoupled_diloco.files import storage_errors
+from decoupled_diloco.files import storage_errors, write_atomically
+from decoupled_diloco.storage.snapshots import MANIFEST
+from decoupled_diloco.storage.store_format import LOG_FOLDER, RUN_FILE
 
 DISK_BYTES: Final = 256 << 20
 """Capacity of each disk. A larger store does not fit even without a fault."""
@@ -26,8 +28,6 @@ _AGAIN_S: Final = 0.1
 
 def no_disk_because() -> str:
     """Returns why this process cannot mount a disk; empty if it can."""
-    if sys.platform != "linux":
-        return "private disks can be mounted only on Linux"
     if shutil.which("unshare") is None or shutil.which("mount") is None:
         return "it needs the programs unshare and mount"
     done = subprocess.run(
@@ -113,7 +113,7 @@ def fill(folder: Path) -> None:
 
 
 def _keep_full(filler: Path) -> None:
-    with contextlib.suppress(FileNotFoundError):
+    with suppress(FileNotFoundError):
         while True:
             time.sleep(_AGAIN_S)
             _append(filler)
@@ -124,7 +124,7 @@ def _append(filler: Path) -> None:
     descriptor = os.open(filler, os.O_WRONLY | os.O_APPEND | os.O_CLOEXEC)
     try:
         for size in (1 << 20, 1 << 12, 1):
-            with contextlib.suppress(OSError):
+            with suppress(OSError):
                 while True:
                     os.write(descriptor, b"x" * size)
     finally:
@@ -141,3 +141,54 @@ def _run(folder: Path, *command: str) -> None:
     if done.returncode != 0:
         why = f"cannot mount a temporary disk at {folder}: {done.stderr.strip()}"
         raise DilocoError(Reason.STORAGE_FAILED, why, path=folder)
+
+
+def damage(store: Path) -> None:
+    """Flips a bit in the newest checkpoint, or in the run's description if shards hold those.
+
+    Raises:
+        DilocoError: STORAGE_FAILED, DISK_FULL.
+    """
+    written_at = {store / RUN_FILE: 0.0}
+    for path in (*store.glob(f"group-*/{LOG_FOLDER}/*.checkpoint"), *store.glob("*.checkpoint")):
+        with suppress(FileNotFoundError):  # The store removes old ones.
+            written_at[path] = path.stat().st_mtime
+    victim = max(written_at, key=written_at.__getitem__)
+
+    def write(copy: Path) -> None:
+        shutil.copyfile(victim, copy)
+        with copy.open("r+b") as file:
+            middle = copy.stat().st_size // 2
+            (byte,) = os.pread(file.fileno(), 1, middle)
+            os.pwrite(file.fileno(), bytes([byte ^ 1]), middle)
+
+    # A copy takes its place, so that the snapshots which link to the file stay intact.
+    write_atomically(victim, write)
+
+
+def hang(snapshots: Path) -> None:
+    """Makes every listing of the snapshots wait in the kernel, on a pipe in place of a manifest.
+
+    Raises:
+        DilocoError: STORAGE_FAILED.
+    """
+    pipe = _pipe_in(snapshots)
+    with storage_errors(pipe, "creating"), suppress(FileExistsError):
+        pipe.parent.mkdir(parents=True, exist_ok=True)
+        os.mkfifo(pipe)
+
+
+def end_hang(snapshots: Path) -> None:
+    """Ends `hang`. The waiting readers see an empty manifest, which they skip."""
+    pipe = _pipe_in(snapshots)
+    with storage_errors(pipe, "removing"), suppress(FileNotFoundError):
+        # While a writer holds the pipe, no reader can begin to wait for the next one.
+        descriptor = os.open(pipe, os.O_RDWR)
+        try:
+            shutil.rmtree(pipe.parent)
+        finally:
+            os.close(descriptor)
+
+
+def _pipe_in(snapshots: Path) -> Path:
+    return snapshots / "0.0" / MANIFEST  # No run has a term 0.

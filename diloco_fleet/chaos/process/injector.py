@@ -1,285 +1,239 @@
 """The `process` injector: injects faults into a fleet on this machine.
 
-A fleet that it starts itself connects through proxies. A running fleet is found by its run
-directory and has no proxies, so only its processes can be targets.
+A running fleet is found by its run directory and has no proxies, so only its processes and files
+can be targets. `own_fleet` adds the faults that need a fleet which was started for them.
 """
 
-import re
 import time
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from abc import abstractmethod
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import ClassVar, Final
 
-from decoupled_diloco.errors import Reason, UsageError
-from decoupled_diloco.telemetry.records import Evaluation, Mark, Round, Step
+from redis import Redis, RedisError
+
+from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.processes import descendants, parent_of
 from diloco_fleet.chaos import pidfd
-from diloco_fleet.chaos.conductor import Arm, Begin
+from diloco_fleet.chaos.conductor import Begin
 from diloco_fleet.chaos.injector import Injector
-from diloco_fleet.chaos.process.faults import (
-    ProcessFaults,
-    no_such_fault_because,
-    open_child,
-)
-from diloco_fleet.chaos.process.own_fleet import OwnFleet, resolve_shape
-from diloco_fleet.chaos.process.point_faults import PointFaults, Skew
+from diloco_fleet.chaos.process import disks
 from diloco_fleet.chaos.sample import Sample
-from diloco_fleet.chaos.scenario import SCRIPTED, Fault, FaultKind, Scenario
-from diloco_fleet.chaos.schedule import Injection
-from diloco_fleet.chaos.targets import REST, is_relay, targets_shards, targets_synchronizers
+from diloco_fleet.chaos.scenario import OF_NODES, SIGNALS, Fault, FaultKind
+from diloco_fleet.chaos.targets import is_shard
+from diloco_fleet.chaos.undo import ActiveFault, impossible
 from diloco_fleet.chaos.watch import Watch, with_answers
-from diloco_fleet.local.plan import check_machine
 from diloco_fleet.local.process import Restart
-from diloco_fleet.local.settings import Resolved, begun_in, resolve_resumed
-from diloco_fleet.local.standby import REDIS, find_redis_server
+from diloco_fleet.local.settings import Resolved, begun_in, resolve_resumed, stored_fleet
 from diloco_fleet.local.supervisor import Phase
-from diloco_fleet.local.user_command import describe_command
 from diloco_fleet.report.records import RunMetrics, read_metrics
-from diloco_fleet.run_files import (
-    EVALUATOR,
-    SYNCHRONIZER,
-    ProcessInfo,
-    RunFiles,
-    is_running,
-    is_synchronizer,
-    read_fleet,
-    relay_name,
-    shard_name,
+from diloco_fleet.run_files import FleetFile, RunFiles, is_running, is_synchronizer, read_fleet
+
+ON_LINKS: Final = frozenset(
+    {FaultKind.PARTITION, FaultKind.LATENCY, FaultKind.BANDWIDTH, FaultKind.REDIS_LOSS}
 )
+"""Faults that require proxies between the processes."""
 
-_OF_PAYLOAD_LINKS: Final = frozenset({FaultKind.PARTITION, FaultKind.LATENCY, FaultKind.BANDWIDTH})
-
-_SLACK_S: Final = 1.0
+_REDIS_S: Final = 5.0
 
 
-class _Processes(Injector):
-    """Common base of the injectors for a new and a running fleet."""
+class LocalInjector(Injector):
+    """Signals the processes of a ``diloco run`` fleet and disturbs its files.
+
+    Attributes:
+        files: the run directory.
+    """
 
     name: ClassVar[str] = "process"
-    _fleet: OwnFleet | RunningFleet
+    files: RunFiles
     _resolved: Resolved
-    _faults: ProcessFaults
-    _points: PointFaults | None = None
+    _redis_url: str = ""
+
+    @abstractmethod
+    def describe(self) -> FleetFile:
+        """Returns the supervisor and its processes as they are now."""
+
+    @property
+    @abstractmethod
+    def ended(self) -> str:
+        """Why the fleet has ended; empty while it runs."""
+
+    def pids(self) -> dict[str, int]:
+        """Returns the pid of each running process, by name."""
+        return {x.name: x.pid for x in self.describe().processes if x.pid is not None}
+
+    def refusal(self, fault: Fault) -> str:
+        """See `Injector.refusal`."""
+        if fault.fault in OF_NODES:
+            return "local processes have no node to evict them from; use restart"
+        if fault.fault is FaultKind.LOSS:
+            return (
+                "a TCP proxy cannot drop single packets; use latency or bandwidth, or injector "
+                "docker"
+            )
+        return ""
 
     def look(self) -> Sample:
         """See `Injector.look`."""
-        pids = self._fleet.pids()
         sample = Sample(
             at_s=time.monotonic(),
-            running=frozenset(name for name, pid in pids.items() if pid is not None),
-            restarts=self._fleet.restarts(),
-            triggered=self._points.triggered() if self._points is not None else {},
-            ended=self._fleet.ended,
+            running=frozenset(self.pids()),
+            restarts={x.name: x.restarts for x in self.describe().processes},
+            ended=self.ended,
         )
         return with_answers(sample, self._watch.answers())
 
-    def begin(self, action: Begin) -> None:
-        """See `Injector.begin`."""
-        self._faults.begin(action)
-
-    def arm(self, action: Arm) -> None:
-        """See `Injector.arm`."""
-        self._faults.arm(action)
-
-    def heal(self, number: int) -> None:
-        """See `Injector.heal`."""
-        self._faults.heal(number)
-
-    def heal_all(self) -> list[str]:
-        """See `Injector.heal_all`."""
-        return self._faults.heal_all()
-
     def metrics(self) -> RunMetrics:
         """See `Injector.metrics`."""
-        metrics = read_metrics(self._fleet.files.metrics)
-        return metrics if self._points is None else with_true_times(metrics, self._points.skews())
+        return read_metrics(self.files.metrics)
 
     def sync_interval(self) -> int:
         """See `Injector.sync_interval`."""
         expected = self._resolved.run.value.sync_interval
-        return int(begun_in(self._fleet.files).get("sync_interval", expected))
+        return int(begun_in(self.files).get("sync_interval", expected))
 
     def recipe(self) -> str:
         """See `Injector.recipe`."""
         return self._resolved.run.value.recipe
 
+    def _inject(self, action: Begin, active: ActiveFault) -> None:
+        kind = action.fault.fault
+        if kind is FaultKind.SNAPSHOTS_HANG:
+            folder = stored_fleet(self.files.config).snapshots or self.files.snapshots
+            if not isinstance(folder, Path):
+                raise impossible(f"{folder} is no folder, so it cannot hang")
+            active.keep(partial(disks.end_hang, folder))
+            disks.hang(folder)
+            return
+        for name in action.groups[0]:
+            if kind in SIGNALS:
+                with self._open(name) as process:
+                    pidfd.send_signal(process, SIGNALS[kind])
+            elif kind is FaultKind.FREEZE:
+                # Its descendants stop too, such as the ranks of a torchrun job.
+                self._each_in_tree(name, lambda process: active.keep(pidfd.Frozen(process).thaw))
+            elif kind is FaultKind.DISK_FULL:
+                active.keep(partial(disks.make_room, self._store_of(name)))
+                disks.fill(self._store_of(name))
+            elif kind is FaultKind.DAMAGE:
+                disks.damage(self._store_of(name))
+            else:
+                self._empty_redis()
 
-class ProcessInjector(_Processes):
-    """Starts the fleet that a scenario asks for.
+    @contextmanager
+    def _open(self, name: str) -> Iterator[int]:
+        """Opens a process of the fleet, to send it a signal."""
+        try:
+            if (pid := self.pids().get(name)) is None:
+                raise ProcessLookupError(name)
+            with _open_child(pid, self.describe().pid) as process:
+                yield process
+        except ProcessLookupError as error:
+            raise DilocoError(
+                Reason.TARGET_NOT_FOUND, f"{name} is not running now, so it cannot be a target"
+            ) from error
+        except PermissionError as error:
+            raise impossible(f"{name} belongs to another user: {error.strerror}") from error
 
-    Args:
-        scenario: the scenario to run.
-        schedule: the planned injections.
-        root: run directory of the fleet; it must not exist.
-        environ: this process's environment.
-        echo: prints a line for the user.
-        times_asked: returns the number of stop requests so far.
-        command: the user's command that each learner runs; empty for the shipped trainer.
+    def _each_in_tree(self, name: str, act: Callable[[int], None]) -> None:
+        """Calls ``act`` with the descriptor of a process, then with that of each descendant."""
+        with self._open(name) as process:
+            act(process)
+        root = self.pids().get(name)
+        for pid, parent in descendants(root).items() if root is not None else ():
+            with suppress(ProcessLookupError), _open_child(pid, parent) as process:
+                act(process)
 
-    Raises:
-        UsageError: the scenario's settings are invalid, or a program is missing.
-    """
+    def _store_of(self, name: str) -> Path:
+        numbers = [int(x) for x in name.split("-") if x.isdigit()]
+        if is_shard(name):
+            index, replica = (*numbers, 0)[:2]
+            return self.files.shard_store_of(replica, index)
+        return self.files.store_of(numbers[0] if numbers else 0)
 
-    _fleet: OwnFleet
-
-    def __init__(
-        self,
-        scenario: Scenario,
-        schedule: Sequence[Injection],
-        root: Path,
-        environ: Mapping[str, str],
-        echo: Callable[[str], None],
-        *,
-        times_asked: Callable[[], int] = lambda: 0,
-        command: Sequence[str] = (),
-    ) -> None:
-        super().__init__()
-        self._scenario = scenario
-        self._schedule = schedule
-        self._root = root
-        self._echo = echo
-        self._times_asked = times_asked
-        # A scenario's file name may contain characters that a run id may not.
-        run_id = re.sub(r"[^\w.-]+", "-", root.name)
-        self._resolved = resolve_shape(scenario.fleet, run_id, environ, command)
-        self._environ = environ
-
-    def refusal(self, fault: Fault) -> str:
-        """See `Injector.refusal`."""
-        shape = self._scenario.fleet
-        if fault.fault in _OF_PAYLOAD_LINKS and not self._cuts_only_proxied_links(fault):
-            if shape.shards > 1:
-                return "the links to shards have no proxy; set shards = 1, or use injector docker"
-            if shape.sites and not is_relay(fault.who):
-                return (
-                    "the links within a site have no proxy; target its relay, or use injector "
-                    "docker"
-                )
-        return no_such_fault_because(fault, attached=False)
-
-    def _cuts_only_proxied_links(self, fault: Fault) -> bool:
-        """Whether a partition cuts synchronizers off, from anything but shards."""
-        may_name_shards = any(x == REST or targets_shards(x) for x in fault.targets)
-        if may_name_shards and self._scenario.fleet.shards > 1:
-            return False
-        return any(all(map(targets_synchronizers, group)) for group in fault.groups)
-
-    def check_machine(self) -> None:
-        """See `Injector.check_machine`."""
-        check_machine(self._resolved, self._environ)
-        fleet = self._resolved.fleet.value
-        if fleet.standby and not fleet.redis:
-            find_redis_server(
-                self._environ, otherwise="write a scenario with standby = false in [fleet]"
-            )
-
-    def names(self) -> frozenset[str]:
-        """See `Injector.names`."""
-        shape = self._scenario.fleet
-        learners = [f"learner-{index}" for index in range(shape.learners)]
-        if shape.standby:
-            synchronizers = [f"{SYNCHRONIZER}-0", f"{SYNCHRONIZER}-1", REDIS]
-        else:
-            synchronizers = [SYNCHRONIZER]
-        indices = range(shape.shards if shape.shards > 1 else 0)
-        shards = [shard_name(r, i) for r in range(2 if shape.standby else 1) for i in indices]
-        relays = map(relay_name, range(shape.sites))
-        has_evaluator = not self._resolved.command or self._resolved.fleet.value.evaluate_command
-        evaluator = [EVALUATOR] if has_evaluator else []
-        return frozenset([*learners, *synchronizers, *shards, *relays, *evaluator])
-
-    def _reach_fleet(self) -> Watch:
-        kinds = {fault.fault for fault in self._scenario.faults}
-        at_points = [x for x in self._schedule if self._scenario.faults[x.fault_index].at_point]
-
-        def script(files: RunFiles) -> dict[str, str]:
-            if not at_points and not kinds & SCRIPTED:
-                return {}
-            self._points = PointFaults(files.root / "faults", self._scenario, at_points)
-            return self._points.environment()
-
-        self._fleet = OwnFleet(
-            self._root,
-            self._resolved,
-            faults=script,
-            disks=FaultKind.DISK_FULL in kinds,
-            echo=self._echo,
-        )
-        self._stack.callback(self._fleet.close)
-        if self._resolved.command:
-            for line in describe_command(self._fleet.files, self._environ):
-                self._echo(line)
-        plan = self._fleet.plan
-        self._faults = ProcessFaults(
-            self._fleet,
-            self._fleet.wiring,
-            self._points,
-            plan.redis.url if plan.redis is not None else "",
-        )
-        names = [spec.name for spec in plan.synchronizers]
-        return Watch(dict(zip(names, plan.addresses, strict=True)))
-
-    def look(self) -> Sample:
-        """See `Injector.look`."""
-        sample = super().look()
-        self._fleet.leader = sample.leader
-        return sample
-
-    def settle(self) -> None:
-        """See `Injector.settle`."""
-        self._fleet.drain(self._times_asked)
+    def _empty_redis(self) -> None:
+        try:
+            with Redis.from_url(self._redis_url, socket_timeout=_REDIS_S) as client:
+                client.flushall()
+        except RedisError as error:
+            raise DilocoError(
+                Reason.MEMBERSHIP_UNAVAILABLE, f"Redis cannot be emptied: {error}"
+            ) from error
 
 
-class RunningFleet:
-    """A running ``diloco run`` fleet, found by its run directory.
+def _open_child(pid: int, parent_pid: int) -> AbstractContextManager[int]:
+    """Opens a pidfd for a child of a process, or for a command under that child's reaper."""
+
+    def is_child() -> bool:
+        parent = parent_of(pid)
+        return parent is not None and parent_pid in (parent, parent_of(parent))
+
+    return pidfd.opened(pid, is_child)
+
+
+class AttachedInjector(LocalInjector):
+    """Injects faults into the fleet of a run directory, and leaves it running.
 
     Raises:
-        UsageError: RUN_NOT_FOUND if no fleet is running there.
+        UsageError: RUN_NOT_FOUND if no fleet is running there, CONFIG_INVALID for its settings.
     """
 
     def __init__(self, files: RunFiles) -> None:
+        super().__init__()
         self.files = files
-        self.address = read_fleet(files.fleet).address
+        self._at_first = read_fleet(files.fleet)
         if not is_running(files):
             raise UsageError(
                 Reason.RUN_NOT_FOUND, f"no fleet is running in {files.root}; start one first"
             )
+        self.names = frozenset(process.name for process in self._at_first.processes)
+        self._resolved = resolve_resumed({}, {}, None, files.config)
+        with suppress(OSError):  # Only a Redis that the fleet started has this file.
+            lines = files.redis_config.read_text(encoding="utf-8").splitlines()
+            values = dict(line.partition(" ")[::2] for line in lines)
+            self._redis_url = f"redis://:{values['requirepass']}@{values['bind']}:{values['port']}"
 
-    @property
-    def parent_pid(self) -> int:
-        """The pid of the supervisor that started the processes."""
-        return read_fleet(self.files.fleet).pid
+    def describe(self) -> FleetFile:
+        """See `LocalInjector.describe`. A fleet whose run directory is gone has no processes."""
+        with suppress(UsageError):
+            return read_fleet(self.files.fleet)
+        return replace(self._at_first, processes=())
 
     @property
     def ended(self) -> str:
-        """Why the fleet has ended; empty while it runs."""
+        """See `LocalInjector.ended`."""
         if not is_running(self.files):
             return "its `diloco run` has ended"
-        with suppress(UsageError):
-            state = read_fleet(self.files.fleet).state
-            return "" if state == Phase.RUNNING else f"its `diloco run` is {state}"
-        return "its run directory is gone"
+        fleet = self.describe()
+        if not fleet.processes:
+            return "its run directory is gone"
+        return "" if fleet.state == Phase.RUNNING else f"its `diloco run` is {fleet.state}"
 
-    def pids(self) -> dict[str, int | None]:
-        """Returns each process's pid by name; None if it is not running."""
-        return {info.name: info.pid for info in self._processes()}
+    def refusal(self, fault: Fault) -> str:
+        """See `Injector.refusal`."""
+        kind = fault.fault
+        if kind is FaultKind.REDIS_EMPTY and not self._redis_url:
+            return "the fleet uses an external Redis, which must not be emptied"
+        restart = self._resolved.fleet.value.restart
+        is_failure = restart == Restart.ON_FAILURE and kind is FaultKind.KILL
+        if kind in SIGNALS and restart != Restart.ALWAYS and not is_failure:
+            return f"the target would not be restarted: the fleet runs with --restart {restart}"
+        if kind is FaultKind.DISK_FULL:
+            return "the store of a running fleet has no small disk; run without --attach"
+        if kind in ON_LINKS:
+            return "the links of a running fleet are direct; run without --attach"
+        if fault.is_scripted:
+            return "a running fleet was started without fault points; run without --attach"
+        return super().refusal(fault) or self._out_of_reach()
 
-    def restarts(self) -> dict[str, int]:
-        """Returns the number of restarts per process."""
-        return {info.name: info.restarts for info in self._processes()}
-
-    def _processes(self) -> tuple[ProcessInfo, ...]:
-        try:
-            return read_fleet(self.files.fleet).processes
-        except UsageError:
-            return ()  # the run directory is gone, and with it the fleet: see `ended`
-
-    def out_of_reach(self) -> str:
+    def _out_of_reach(self) -> str:
         """Returns why the fleet's processes cannot be signalled from here; empty if they can."""
-        for pid in filter(None, self.pids().values()):
+        for pid in self.pids().values():
             try:
-                with open_child(pid, self.parent_pid) as process:
+                with _open_child(pid, self.describe().pid) as process:
                     pidfd.send_signal(process, 0)
             except ProcessLookupError:
                 continue
@@ -288,81 +242,6 @@ class RunningFleet:
             return ""
         return "its processes are not on this machine; run `diloco chaos` on theirs"
 
-
-class AttachedInjector(_Processes):
-    """Injects faults into the fleet of a run directory, and leaves it running.
-
-    Raises:
-        UsageError: RUN_NOT_FOUND if no fleet is running there, CONFIG_INVALID for its settings.
-    """
-
-    _fleet: RunningFleet
-
-    def __init__(self, files: RunFiles) -> None:
-        super().__init__()
-        self._fleet = RunningFleet(files)
-        self._resolved = resolve_resumed({}, {}, None, files.config)
-
-    def refusal(self, fault: Fault) -> str:
-        """See `Injector.refusal`."""
-        if fault.fault is FaultKind.REDIS_EMPTY and not self._redis_url():
-            return "the fleet uses an external Redis, which must not be emptied"
-        if fault.fault in {FaultKind.KILL, FaultKind.RESTART} and not self._comes_back(fault):
-            restart = self._resolved.fleet.value.restart
-            return f"the target would not be restarted: the fleet runs with --restart {restart}"
-        return no_such_fault_because(fault, attached=True) or self._fleet.out_of_reach()
-
-    def _comes_back(self, fault: Fault) -> bool:
-        restart = Restart(self._resolved.fleet.value.restart)
-        killed = fault.fault is FaultKind.KILL
-        return restart is Restart.ALWAYS or (restart is Restart.ON_FAILURE and killed)
-
-    def names(self) -> frozenset[str]:
-        """See `Injector.names`."""
-        return frozenset(self._fleet.pids())
-
     def _reach_fleet(self) -> Watch:
-        names = [name for name in self._fleet.pids() if is_synchronizer(name)]
-        addresses = self._fleet.address.split(",")
-        self._faults = ProcessFaults(self._fleet, None, None, self._redis_url())
-        return Watch(dict(zip(names, addresses, strict=True)))
-
-    def _redis_url(self) -> str:
-        """Returns the URL of the Redis that the fleet started; empty if it started none."""
-        try:
-            lines = self._fleet.files.redis_config.read_text(encoding="utf-8").splitlines()
-        except OSError:
-            return ""
-        values = dict(line.partition(" ")[::2] for line in lines)
-        return f"redis://:{values['requirepass']}@{values['bind']}:{values['port']}"
-
-
-def with_true_times(metrics: RunMetrics, skews: Sequence[Skew]) -> RunMetrics:
-    """Returns the metrics with the injected clock offsets removed.
-
-    A record is corrected if its timestamp lies in the skewed interval as the skewed clock showed
-    it. If the offset is shorter than the interval, records near the edges are ambiguous.
-    """
-    if not skews:
-        return metrics
-
-    def right[T: (Step, Round, Mark, Evaluation)](process: str, record: T) -> T:
-        for skew in skews:
-            true = record.time - skew.offset_s
-            if skew.process == process and skew.begin - _SLACK_S <= true <= skew.end + _SLACK_S:
-                return replace(record, time=true)
-        return record
-
-    return replace(
-        metrics,
-        steps={
-            name: tuple(right(name, step) for step in steps)
-            for name, steps in metrics.steps.items()
-        },
-        rounds=tuple(right(entry.synchronizer, entry) for entry in metrics.rounds),
-        marks={
-            name: tuple(right(name, mark) for mark in marks)
-            for name, marks in metrics.marks.items()
-        },
-        evaluations=tuple(right(EVALUATOR, entry) for entry in metrics.evaluations),
-    )
+        names = sorted(filter(is_synchronizer, self.names))
+        return Watch(dict(zip(names, self._at_first.address.split(","), strict=True)))

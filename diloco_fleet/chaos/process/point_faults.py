@@ -6,17 +6,23 @@ The fault script is passed in their environment. Files arm it while they run.
 import json
 import time
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Final
 
 from decoupled_diloco.fault_points import VARIABLE, FaultAction, FaultPoint, Faults
 from decoupled_diloco.fault_points import Fault as PointFault
 from decoupled_diloco.files import write_file
+from decoupled_diloco.telemetry.records import Evaluation, Mark, Round, Step
 from diloco_fleet.chaos.scenario import FaultKind, Scenario
 from diloco_fleet.chaos.schedule import Injection
+from diloco_fleet.chaos.undo import Keep
+from diloco_fleet.report.records import RunMetrics
+from diloco_fleet.run_files import EVALUATOR
 
 _ACTIONS: Final = {FaultKind.KILL: FaultAction.KILL, FaultKind.FREEZE: FaultAction.STOP}
+_SLACK_S: Final = 1.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,42 +41,44 @@ class PointFaults:
     Args:
         folder: directory for the log, the arming files, the clock offsets and the hung disks.
         scenario: the scenario to run.
-        injections: the injections at fault points.
+        schedule: its planned injections.
     """
 
-    def __init__(self, folder: Path, scenario: Scenario, injections: Sequence[Injection]) -> None:
+    def __init__(self, folder: Path, scenario: Scenario, schedule: Sequence[Injection]) -> None:
         self._folder = folder
         self._log = folder / "faults.jsonl"
         self._clocks = folder / "clocks"
-        has_hangs = any(fault.fault is FaultKind.DISK_HANG for fault in scenario.faults)
-        self._disks = folder / "disks" if has_hangs else None
+        self._disks = folder / "disks"
+        self._is_needed = any(fault.is_scripted for fault in scenario.faults)
+        self._has_hangs = any(fault.fault is FaultKind.DISK_HANG for fault in scenario.faults)
         self._since: dict[str, tuple[float, float]] = {}
         self._skews: list[Skew] = []
         self._faults = [
             PointFault(
                 name=str(injection.number),
-                point=FaultPoint(scenario.faults[injection.fault_index].on),
-                action=_ACTIONS[scenario.faults[injection.fault_index].fault],
+                point=FaultPoint(fault.on),
+                action=_ACTIONS[fault.fault],
                 after=folder / f"arm-{injection.number}",
             )
-            for injection in injections
+            for injection in schedule
+            if (fault := scenario.faults[injection.fault_index]).at_point
         ]
 
     def environment(self) -> dict[str, str]:
-        """Creates the directory and returns the environment variables for the fleet."""
+        """Creates the directory and returns the fleet's variables; none if no fault is scripted."""
+        if not self._is_needed:
+            return {}
         self._clocks.mkdir(parents=True)
-        if self._disks is not None:
-            self._disks.mkdir()
-        script = Faults(log=self._log, faults=self._faults, clock=self._clocks, disks=self._disks)
+        self._disks.mkdir()
+        disks = self._disks if self._has_hangs else None
+        script = Faults(log=self._log, faults=self._faults, clock=self._clocks, disks=disks)
         return {VARIABLE: script.to_text()}
 
-    def arm(self, number: int, process: str) -> None:
-        """Arms an injection for processes whose name matches a pattern."""
-        write_file(self._folder / f"arm-{number}", process)
-
-    def disarm(self, number: int) -> None:
-        """Disarms an injection."""
-        (self._folder / f"arm-{number}").unlink(missing_ok=True)
+    def arm(self, number: int, process: str, keep: Keep) -> None:
+        """Arms an injection for processes whose name matches a pattern, until it is undone."""
+        file = self._folder / f"arm-{number}"
+        keep(partial(file.unlink, missing_ok=True))
+        write_file(file, process)
 
     def triggered(self) -> dict[int, str]:
         """Returns the process that triggered each injection, by injection number."""
@@ -93,18 +101,43 @@ class PointFaults:
             begin, offset_s = self._since.pop(process)
             self._skews.append(Skew(process, offset_s, begin, time.time()))
 
-    def hang_disk(self, process: str, folder: Path) -> None:
-        """Makes a process wait whenever it opens a file in a folder."""
-        assert self._disks is not None, "the scenario has this fault"
-        (self._disks / process).symlink_to(folder.resolve())
-
-    def release_disk(self, process: str) -> None:
-        """Ends `hang_disk`. The waiting calls go on."""
-        assert self._disks is not None, "the scenario has this fault"
-        (self._disks / process).unlink(missing_ok=True)
+    def hang_disk(self, process: str, folder: Path, keep: Keep) -> None:
+        """Makes a process wait whenever it opens a file in a folder, until that is undone."""
+        link = self._disks / process
+        keep(partial(link.unlink, missing_ok=True))
+        link.symlink_to(folder.resolve())
 
     def skews(self) -> tuple[Skew, ...]:
         """Returns all intervals of clock skew so far."""
         now = time.time()
         wrong = [Skew(name, by_s, begin, now) for name, (begin, by_s) in self._since.items()]
         return (*self._skews, *wrong)
+
+
+def with_true_times(metrics: RunMetrics, skews: Sequence[Skew]) -> RunMetrics:
+    """Returns the metrics with the injected clock offsets removed.
+
+    A record is corrected if its timestamp lies in the skewed interval as the skewed clock showed
+    it. If the offset is shorter than the interval, records near the edges are ambiguous.
+    """
+
+    def right[T: (Step, Round, Mark, Evaluation)](process: str, record: T) -> T:
+        for skew in skews:
+            true = record.time - skew.offset_s
+            if skew.process == process and skew.begin - _SLACK_S <= true <= skew.end + _SLACK_S:
+                return replace(record, time=true)
+        return record
+
+    return replace(
+        metrics,
+        steps={
+            name: tuple(right(name, step) for step in steps)
+            for name, steps in metrics.steps.items()
+        },
+        rounds=tuple(right(entry.synchronizer, entry) for entry in metrics.rounds),
+        marks={
+            name: tuple(right(name, mark) for mark in marks)
+            for name, marks in metrics.marks.items()
+        },
+        evaluations=tuple(right(EVALUATOR, entry) for entry in metrics.evaluations),
+    )

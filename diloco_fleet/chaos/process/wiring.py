@@ -3,20 +3,25 @@
 import dataclasses
 from collections.abc import Callable
 from functools import partial
+from itertools import product
 from typing import Final
 from urllib.parse import urlsplit
 
 from decoupled_diloco.config.loading import ENV_PREFIX
+from diloco_fleet.chaos.conductor import Begin
 from diloco_fleet.chaos.network.proxy import ProxiedLink, Proxies, Way
+from diloco_fleet.chaos.scenario import FaultKind
 from diloco_fleet.chaos.targets import is_relay
+from diloco_fleet.chaos.undo import Keep, impossible
 from diloco_fleet.local.plan import Plan
 from diloco_fleet.local.process import ProcessSpec
 from diloco_fleet.local.standby import REDIS
 
 _ADDRESS_VARIABLES: Final = (f"{ENV_PREFIX}REDIS", f"{ENV_PREFIX}ADDRESS")
 
-Disturb = Callable[[ProxiedLink], None]
-"""Applies a disturbance to a link."""
+NO_LINK: Final = "no link connects the two groups, so the partition would cut nothing"
+
+_BYTES_PER_MBIT: Final = 125_000.0
 
 
 class Wiring:
@@ -35,7 +40,7 @@ class Wiring:
             url = urlsplit(plan.redis.url)
             self._listens[REDIS] = f"{url.hostname}:{url.port}"
         self.links: dict[tuple[str, str], ProxiedLink] = {}
-        self._disturbances: dict[int, list[tuple[ProxiedLink, Disturb]]] = {}
+        self._disturbances: dict[ProxiedLink, list[Callable[[], None]]] = {}
 
     def wired(self, spec: ProcessSpec) -> ProcessSpec:
         """Returns the process with proxy addresses in place of its peers' addresses."""
@@ -93,21 +98,42 @@ class Wiring:
         """Every link of a process."""
         return [link for pair, link in self.links.items() if process in pair]
 
-    def disturb(self, number: int, links: list[ProxiedLink], how: Disturb) -> None:
-        """Disturbs links until `heal` is called with the same number. Disturbances can overlap."""
-        self._disturbances.setdefault(number, []).extend((link, how) for link in links)
-        for link in links:
-            how(link)
+    def inject(self, action: Begin, keep: Keep) -> None:
+        """Partitions, delays, throttles or resets the links of an action's targets.
 
-    def heal(self, number: int) -> None:
-        """Ends one disturbance and keeps the others on the same links."""
-        remaining = [
-            item for x, items in self._disturbances.items() if x != number for item in items
-        ]
-        for link, _ in self._disturbances.get(number, []):
+        Raises:
+            DilocoError: FAULT_IMPOSSIBLE for a partition that would cut no link.
+        """
+        fault = action.fault
+        if fault.fault is FaultKind.PARTITION:
+            one, other = action.groups
+            pairs = list(product(other, one)) if fault.direction.drops_inbound else []
+            pairs += product(one, other) if fault.direction.drops_outbound else ()
+            routes = [route for pair in pairs for route in self.routes(*pair)]
+            if not routes:
+                raise impossible(NO_LINK)
+            for link, way in routes:
+                self._disturb(link, partial(link.silence, way), keep)
+            return
+        for link in (link for name in action.groups[0] for link in self.links_of(name)):
+            if fault.delay_s is not None:
+                self._disturb(link, partial(link.delay, fault.delay_s), keep)
+            elif fault.mbit_per_s is not None:
+                self._disturb(link, partial(link.limit, fault.mbit_per_s * _BYTES_PER_MBIT), keep)
+            else:
+                self._disturb(link, partial(link.reset), keep)
+
+    def _disturb(self, link: ProxiedLink, disturbance: Callable[[], None], keep: Keep) -> None:
+        """Disturbs a link. Disturbances can overlap, and the undo of one keeps the others."""
+        overlapping = self._disturbances.setdefault(link, [])
+
+        def heal() -> None:
             link.heal()
-            for other, how in remaining:
-                if other is link:
-                    how(link)
-        # Remove the item last, so that a failure above can be retried.
-        self._disturbances.pop(number, None)
+            for other in overlapping:
+                if other is not disturbance:
+                    other()
+            overlapping.remove(disturbance)  # Last, so that a failure above can be retried.
+
+        keep(heal)
+        overlapping.append(disturbance)
+        disturbance()

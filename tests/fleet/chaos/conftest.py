@@ -6,8 +6,8 @@ from typing import Any, cast
 import pytest
 
 from diloco_fleet.admin.kubernetes.cluster import Cluster
+from diloco_fleet.chaos.docker import links
 from diloco_fleet.chaos.docker.injector import DockerInjector
-from diloco_fleet.chaos.docker.links import Links
 from diloco_fleet.chaos.kubernetes.injector import KubernetesInjector
 from tests.support.chaos.fake_cluster import NOWHERE, FakeCluster, cluster_of
 from tests.support.chaos.fake_engine import PROJECT, FakeEngine, FakeHold, FakeHost
@@ -24,8 +24,9 @@ def host(engine: FakeEngine) -> FakeHost:
 
 
 @pytest.fixture
-def injector(engine: FakeEngine, host: FakeHost) -> DockerInjector:
-    return DockerInjector(cast("Any", engine), PROJECT, host, Links(host, FakeHold))
+def injector(engine: FakeEngine, host: FakeHost, monkeypatch: pytest.MonkeyPatch) -> DockerInjector:
+    monkeypatch.setattr(links, "PacketDelay", FakeHold)
+    return DockerInjector(cast("Any", engine), PROJECT, host)
 
 
 @pytest.fixture

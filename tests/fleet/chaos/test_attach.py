@@ -56,7 +56,7 @@ def test_attached_fleet_keeps_running_after_faults(
     files: RunFiles, children: dict[str, subprocess.Popen[bytes]]
 ) -> None:
     with hold_run(files), AttachedInjector(files) as injector:
-        assert injector.names() == set(NAMES)
+        assert injector.names == set(NAMES)
         assert injector.sync_interval() == 6
         assert injector.recipe() == "auto"
         injector.begin(Begin(number=0, fault=KILL, groups=(("learner-1",),)))

@@ -41,7 +41,7 @@ at_s = [2]
 @pytest.fixture
 def faked(monkeypatch: pytest.MonkeyPatch, injector: FakeInjector) -> FakeInjector:
     """Makes the command run on a fake fleet."""
-    monkeypatch.setattr(chaos, "_make_injector", lambda *_: injector)
+    monkeypatch.setattr(chaos._Experiments, "_make_injector", lambda *_: injector)
     # The timeline is slow to draw and has its own tests.
     monkeypatch.setattr(timeline, "draw_timeline", lambda *_: Figure())
 
@@ -193,7 +193,7 @@ def test_all_skips_shard_kill_only_on_a_running_fleet_without_shards(
 ) -> None:
     ran = []
     faked.fleet.shards = shards
-    monkeypatch.setattr(chaos, "_run_one", lambda x, *_, **__: ran.append(x.scenario) or "passed")
+    monkeypatch.setattr(chaos._Experiments, "_run_one", lambda _, x, __: ran.append(x) or "passed")
     code, output = invoke("run", "all", "--attach", str(tmp_path))
     assert code == 0, output
     skipped = ("relay-kill", *ON_FILES) if shards else ("shard-kill", "relay-kill", *ON_FILES)
@@ -206,7 +206,7 @@ def test_all_skips_the_exact_cuts_that_a_running_fleet_cannot_make(
     faked: FakeInjector, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setattr(faked, "refusal", lambda fault: "it has IPv6" * fault.must_be_exact)
-    monkeypatch.setattr(chaos, "_run_one", lambda *_, **__: "passed")
+    monkeypatch.setattr(chaos._Experiments, "_run_one", lambda *_, **__: "passed")
     code, output = invoke("run", "all", "--attach", str(tmp_path))
     assert code == 0, output
     assert mentions(output, "leader-cut-off: skipped, because it has IPv6", "leader-kill: passed")

@@ -4,7 +4,7 @@ import math
 
 import pytest
 
-from diloco_fleet.chaos.conductor import Action, Arm, Begin, Heal, Phase
+from diloco_fleet.chaos.conductor import Action, Begin, Heal, Phase
 from diloco_fleet.chaos.scenario import AbortWhen, Fault, FaultKind
 from tests.support.chaos.fake_fleet import UNKNOWN, FakeFleet
 from tests.support.chaos.play import conducted, dies, freeze, kill, over, play
@@ -226,8 +226,8 @@ def test_fault_point_is_armed_once_and_recorded_when_triggered() -> None:
     conductor = conducted(fleet, donor)
     done = play(conductor, fleet, lambda: fleet.global_step > 20)
     [arm] = done
-    assert isinstance(arm, Arm)
-    assert arm.process == "learner-*"
+    assert arm == Begin(number=0, fault=donor, groups=(("learner-*",),))
+    assert conductor.records[0].began_s is None
     fleet.triggered[0], fleet.dead["learner-2"] = "learner-2", fleet.now_s + 2.0
     play(conductor, fleet, over(conductor))
     [record] = conductor.records

@@ -14,9 +14,7 @@ from diloco_fleet.chaos.conductor import Begin, Heal
 from diloco_fleet.chaos.injector import refuse_impossible
 from diloco_fleet.chaos.judge import check_resuming
 from diloco_fleet.chaos.kubernetes.injector import KubernetesInjector
-from diloco_fleet.chaos.process.faults import ProcessFaults
-from diloco_fleet.chaos.process.injector import ProcessInjector
-from diloco_fleet.chaos.process.point_faults import PointFaults
+from diloco_fleet.chaos.process.own_fleet import ProcessInjector
 from diloco_fleet.chaos.scenario import Direction, Fault, FaultKind
 from diloco_fleet.chaos.scenario_file import load_scenario
 from diloco_fleet.chaos.targets import resolve_target
@@ -111,16 +109,14 @@ def test_a_one_way_partition_cuts_one_way_of_each_link(tmp_path, direction, as_s
 def test_a_hub_with_shards_and_relays_can_be_cut_where_it_has_proxies(tmp_path, between, words):
     scenario = SCENARIOS["leader-cut-off"]
     scenario = replace(scenario, fleet=replace(scenario.fleet, shards=2, sites=2))
-    injector = ProcessInjector(scenario, (), tmp_path / "run", {}, print)
+    injector = ProcessInjector(scenario, tmp_path / "run", {}, print)
     assert injector.refusal(replace(CUT_OFF, between=between)).partition(";")[0] == words
 
 
 def test_a_hung_disk_holds_only_its_process_and_its_store(tmp_path):
-    points = PointFaults(tmp_path / "faults", SCENARIOS["hung-disk"], ())
-    script = points.environment()[VARIABLE]
-    leader, standby = (Faults.parse(for_process(script, f"synchronizer-{x}")) for x in (0, 1))
-    with closing(Processes(tmp_path)) as bench, ThreadPoolExecutor(1) as pool:
-        hands = ProcessFaults(bench, None, points, "")
+    with closing(Processes(tmp_path, HANG)) as bench, ThreadPoolExecutor(1) as pool:
+        script, hands = bench.environment[VARIABLE], bench.hands
+        leader, standby = (Faults.parse(for_process(script, f"synchronizer-{x}")) for x in (0, 1))
         hands.begin(Begin(number=0, fault=HANG, groups=(LEADER,)))
         file = bench.files.store_of(0) / "run.json"
         opening = pool.submit(leader.wait_for_disk, file.parent / os.pardir / file.parent.name)

@@ -9,7 +9,7 @@ import pytest
 from benchmarks.harness.polling import wait_for
 from decoupled_diloco.errors import DilocoError, Reason
 from diloco_fleet.chaos.scenario import Fault
-from diloco_fleet.chaos.undo import Undo
+from diloco_fleet.chaos.undo import ActiveFault
 from tests.support.chaos.bench import (
     CUT,
     FREEZE,
@@ -96,18 +96,18 @@ def test_missing_target_is_an_error(bench: Bench) -> None:
 
 def test_an_undoing_that_fails_stops_no_other_and_is_tried_again() -> None:
     """This holds for any exception, because engines and disks fail in unforeseen ways."""
-    undo, left, done = Undo(), {"b"}, []
+    active, left, done = ActiveFault(), {"b"}, []
 
     def undoing(name: str) -> None:
         if name in left:
             raise RuntimeError(name)
         done.append(name)
 
-    for number, name in enumerate("abc"):
-        undo.add(number % 2, partial(undoing, name))
-    unhealed = undo.heal_all()
-    assert (done, len(unhealed)) == (["c", "a"], 1)
-    assert "RuntimeError: b" in unhealed[0]
+    for name in "abc":
+        active.keep(partial(undoing, name))
+    with pytest.raises(DilocoError, match=r"not healed: RuntimeError: b$"):
+        active.undo()
+    assert done == ["c", "a"]
     left.clear()
-    assert undo.heal_all() == []
+    active.undo()
     assert done == ["c", "a", "b"]

@@ -17,8 +17,7 @@ from diloco_fleet.chaos.judge import (
     compute_figures,
     decide,
 )
-from diloco_fleet.chaos.process.injector import with_true_times
-from diloco_fleet.chaos.process.point_faults import Skew
+from diloco_fleet.chaos.process.point_faults import Skew, with_true_times
 from diloco_fleet.chaos.record import Record
 from diloco_fleet.chaos.result import Result, markdown, summary_lines, write_result
 from diloco_fleet.chaos.scenario import Fault, FaultKind, Hypothesis, Scenario

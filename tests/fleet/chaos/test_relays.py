@@ -13,7 +13,7 @@ from diloco_fleet.chaos.docker.injector import DockerInjector
 from diloco_fleet.chaos.injector import refuse_impossible
 from diloco_fleet.chaos.naming import Slot, name_slots
 from diloco_fleet.chaos.network.proxy import Proxies
-from diloco_fleet.chaos.process.injector import ProcessInjector
+from diloco_fleet.chaos.process.own_fleet import ProcessInjector
 from diloco_fleet.chaos.process.wiring import Wiring
 from diloco_fleet.chaos.sample import Sample
 from diloco_fleet.chaos.scenario_file import load_scenario
@@ -72,8 +72,8 @@ def test_fleet_without_relays_is_refused_with_the_remedy(injector):
 
 
 def test_new_fleet_has_relays_whose_links_to_the_hub_can_be_disturbed(tmp_path):
-    injector = ProcessInjector(RELAY_KILL, (), tmp_path / "run", {}, print)
-    assert injector.names() >= RELAYS
+    injector = ProcessInjector(RELAY_KILL, tmp_path / "run", {}, print)
+    assert injector.names >= RELAYS
     assert mentions(injector.refusal(SLOW), "within a site", "docker")
     assert injector.refusal(replace(SLOW, who="relay-0")) == ""
     plan = make_plan(settled(sites=1), RunFiles(tmp_path), {})

@@ -12,7 +12,6 @@ from diloco_fleet.chaos.result import Result
 from diloco_fleet.chaos.runner import Interruption, Runtime, run_scenario
 from diloco_fleet.chaos.sample import Sample
 from diloco_fleet.chaos.scenario import Fault, FaultKind, Hypothesis, Scenario
-from diloco_fleet.chaos.schedule import draw_schedule
 from diloco_fleet.report.records import RunMetrics
 from tests.support.chaos.fake_fleet import FakeFleet, FakeInjector
 from tests.support.messages import raises
@@ -48,7 +47,7 @@ def run(
         sleep=injector.fleet.sleep,
         interruption=interruption,
     )
-    result, _ = run_scenario(chosen, draw_schedule(chosen, 0), injector, runtime, seed=0)
+    result, _ = run_scenario(chosen, injector, runtime, seed=0)
     return result, said
 
 

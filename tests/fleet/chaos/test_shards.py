@@ -16,7 +16,7 @@ from diloco_fleet.chaos.conductor import Action, Begin
 from diloco_fleet.chaos.docker.injector import DockerInjector
 from diloco_fleet.chaos.injector import refuse_impossible
 from diloco_fleet.chaos.naming import Slot, name_slots
-from diloco_fleet.chaos.process.injector import ProcessInjector
+from diloco_fleet.chaos.process.own_fleet import ProcessInjector
 from diloco_fleet.chaos.record import Record
 from diloco_fleet.chaos.sample import Sample
 from diloco_fleet.chaos.scenario import FleetShape
@@ -136,10 +136,10 @@ def test_fleet_without_shards_is_refused_with_the_remedy(fixture: str, request) 
 
 def test_new_fleet_has_the_shards_of_its_scenario(tmp_path: Path) -> None:
     def injector(shape: FleetShape) -> ProcessInjector:
-        return ProcessInjector(replace(SHARD_KILL, fleet=shape), (), tmp_path / "run", {}, print)
+        return ProcessInjector(replace(SHARD_KILL, fleet=shape), tmp_path / "run", {}, print)
 
-    assert injector(FleetShape(shards=2)).names() == NAMES | SHARDS
-    assert injector(FleetShape()).names() == NAMES
+    assert injector(FleetShape(shards=2)).names == NAMES | SHARDS
+    assert injector(FleetShape()).names == NAMES
     assert mentions(injector(FleetShape(shards=2)).refusal(SLOW), "shards = 1", "docker")
 
 
@@ -152,7 +152,7 @@ def test_shards_of_the_overlay_have_the_names_of_diloco_run_and_can_be_killed(en
     host, sent = FakeHost(engine), []
     host.signal = lambda _, container, number: sent.append((container, number))
     injector = DockerInjector(cast("Any", engine), PROJECT, host)
-    assert injector.names() >= SHARDS
+    assert injector.names >= SHARDS
     refuse_impossible(injector, SHARD_KILL)
     inject(injector, SHARD_KILL.faults[0], "shard-0-replica-1")
     assert sent == [("standby-shard-0-1", signal.SIGKILL)]

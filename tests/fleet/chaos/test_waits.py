@@ -1,6 +1,6 @@
 """Postponed injections: waiting for an event or a target, but not beyond the end."""
 
-from diloco_fleet.chaos.conductor import Arm, Heal, Phase
+from diloco_fleet.chaos.conductor import Begin, Heal, Phase
 from diloco_fleet.chaos.scenario import Fault, FaultKind
 from tests.support.chaos.fake_fleet import FakeFleet
 from tests.support.chaos.play import conducted, over, play
@@ -32,7 +32,7 @@ def test_armed_fault_point_is_disarmed_at_the_end() -> None:
     )
     conductor = conducted(fleet, stop)
     done = play(conductor, fleet, lambda: conductor.phase is Phase.SETTLING)
-    assert [type(action) for action in done] == [Arm, Heal]
+    assert [type(action) for action in done] == [Begin, Heal]
     fleet.triggered[0] = "learner-1"
     assert [type(action) for action in conductor.handle(fleet.sample())] == [Heal]
 

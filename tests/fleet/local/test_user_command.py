@@ -12,8 +12,11 @@ import torch
 
 from decoupled_diloco.errors import Reason, UsageError
 from diloco_fleet.chaos.network.proxy import Proxies
-from diloco_fleet.chaos.process.injector import ProcessInjector
-from diloco_fleet.chaos.process.own_fleet import resolve_shape, wait_for_steps_in_flight
+from diloco_fleet.chaos.process.own_fleet import (
+    ProcessInjector,
+    resolve_shape,
+    wait_for_steps_in_flight,
+)
 from diloco_fleet.chaos.process.wiring import Wiring
 from diloco_fleet.chaos.scenario_file import SHIPPED, load_scenario
 from diloco_fleet.commands import run as run_module
@@ -349,7 +352,7 @@ def test_chaos_may_kill_a_command_during_a_snapshot(tmp_path):
     head = 'about = "x"\nduration_s = 5\n[steady]\ncrashes = 0\n[[faults]]\nfault = "kill"\n'
     Path("snapshot.toml").write_text(head + 'who = "learner-0"\non = "mid_snapshot"\n')
     scenario = load_scenario("snapshot.toml")
-    injector = ProcessInjector(scenario, (), tmp_path / "run", {}, print, command=[PYTHON])
+    injector = ProcessInjector(scenario, tmp_path / "run", {}, print, command=[PYTHON])
     assert injector.refusal(scenario.faults[0]) == ""
 
 

@@ -6,15 +6,19 @@ import subprocess
 from abc import ABC, abstractmethod
 from contextlib import ExitStack
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, cast
 
 from diloco_fleet.chaos.conductor import Begin
 from diloco_fleet.chaos.docker.injector import DockerInjector
+from diloco_fleet.chaos.injector import Injector
 from diloco_fleet.chaos.kubernetes.injector import KubernetesInjector
 from diloco_fleet.chaos.network.proxy import Way
-from diloco_fleet.chaos.process.faults import ProcessFaults
+from diloco_fleet.chaos.process.own_fleet import ProcessInjector
+from diloco_fleet.chaos.process.point_faults import PointFaults
 from diloco_fleet.chaos.process.wiring import Wiring
-from diloco_fleet.chaos.scenario import Fault, FaultKind
+from diloco_fleet.chaos.scenario import Fault, FaultKind, Hypothesis, Scenario
+from diloco_fleet.chaos.schedule import draw_schedule
 from diloco_fleet.local.plan import Plan
 from diloco_fleet.local.process import ProcessSpec
 from diloco_fleet.local.standby import RedisPlan
@@ -50,7 +54,7 @@ GROUPS: dict[str, tuple[tuple[str, ...], ...]] = {
 class Bench(ABC):
     """A fleet into which tests inject faults."""
 
-    hands: ProcessFaults | DockerInjector | KubernetesInjector
+    hands: Injector
 
     @abstractmethod
     def disturbed(self) -> set[str]:
@@ -108,16 +112,35 @@ class FakeProxies:
         return self.links[-1]
 
 
-class Processes(Bench):
-    """Real processes that sleep, and links that remember."""
+class SleeperInjector(ProcessInjector):
+    """The process injector, with a bench in place of the fleet that it would start."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, bench: Processes, points: PointFaults) -> None:
+        Injector.__init__(self)
+        self.files, self._wiring, self._points = bench.files, bench.wiring, points
+        self._bench = bench
+
+    def describe(self) -> Any:
+        processes = [SimpleNamespace(name=x, pid=pid) for x, pid in self._bench.pids().items()]
+        return SimpleNamespace(pid=self._bench.parent_pid, processes=processes)
+
+
+class Processes(Bench):
+    """Real processes that sleep, and links that remember. ``faults`` may need a script."""
+
+    def __init__(self, folder: Path, *faults: Fault) -> None:
         names = ("learner-0", "learner-1", "learner-2", "synchronizer-0", "synchronizer-1", "redis")
         self.files = RunFiles(folder)
         self.popens = {name: subprocess.Popen(["sleep", "600"]) for name in names}
         self.proxies = FakeProxies()
         self.wiring = self._wiring()
-        self.hands = ProcessFaults(self, self.wiring, None, "")
+        self.parent_pid = os.getpid()
+        chosen = Scenario(
+            name="bench", about="", duration_s=900.0, faults=faults, steady=Hypothesis(expired=0)
+        )
+        points = PointFaults(folder / "faults", chosen, draw_schedule(chosen, 0))
+        self.environment = points.environment()
+        self.hands = SleeperInjector(self, points)
 
     def _wiring(self) -> Wiring:
         addresses = ("127.0.0.1:7001", "127.0.0.1:7002")
@@ -145,10 +168,6 @@ class Processes(Bench):
             wired = wiring.wired(each)
             assert not any(address in " ".join(wired.command) for address in addresses)
         return wiring
-
-    @property
-    def parent_pid(self) -> int:
-        return os.getpid()
 
     def pids(self) -> dict[str, int | None]:
         return {n: None if p.poll() is not None else p.pid for n, p in self.popens.items()}

@@ -14,7 +14,7 @@ from docker.errors import APIError, NotFound
 from decoupled_diloco.errors import DilocoError, Reason
 from diloco_fleet.chaos.conductor import Begin
 from diloco_fleet.chaos.docker.injector import DockerInjector
-from diloco_fleet.chaos.docker.links import LinkedContainer, VethPair
+from diloco_fleet.chaos.docker.links import LinkedContainer
 from diloco_fleet.chaos.host import Host
 from diloco_fleet.chaos.network import packet_filter
 from diloco_fleet.chaos.scenario import Fault, FaultKind
@@ -287,19 +287,19 @@ class FakeHold:
     """Holds packets: a note among what is shaped."""
 
     def __init__(
-        self, host: Host, container: LinkedContainer, links: Sequence[VethPair], fault: Fault
+        self, host: Host, container: LinkedContainer, devices: Sequence[str], fault: Fault
     ) -> None:
         assert isinstance(host, FakeHost)
         self.problem = ""
         self._shaped, self._container, self._fault = host.shaped, container, fault
-        self._links = links
+        self._devices = devices
 
     def begin(self) -> None:
         figure = self._fault.delay_s if self._fault.share is None else self._fault.share
         protocols = "46" if self._container.ipv6 else "4"
-        for link in self._links:
-            self._shaped[link.outside] = f"{self._fault.fault} {figure} IPv{protocols}"
+        for device in self._devices:
+            self._shaped[device] = f"{self._fault.fault} {figure} IPv{protocols}"
 
     def end(self) -> None:
-        for link in self._links:
-            self._shaped.pop(link.outside, None)
+        for device in self._devices:
+            self._shaped.pop(device, None)

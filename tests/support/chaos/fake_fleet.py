@@ -4,10 +4,11 @@ from dataclasses import dataclass, field, replace
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.telemetry.records import Round, Step
-from diloco_fleet.chaos.conductor import Arm, Begin
+from diloco_fleet.chaos.conductor import Begin
 from diloco_fleet.chaos.injector import Injector
 from diloco_fleet.chaos.sample import LearnerSeen, Sample
 from diloco_fleet.chaos.scenario import Fault, FaultKind
+from diloco_fleet.chaos.undo import ActiveFault
 from diloco_fleet.chaos.watch import Watch
 from diloco_fleet.report.records import RunMetrics
 
@@ -148,6 +149,7 @@ class FakeInjector(Injector):
     def refusal(self, fault: Fault) -> str:
         return "a fake fleet loses no packets" if fault.fault is FaultKind.LOSS else ""
 
+    @property
     def names(self) -> frozenset[str]:
         return NAMES | self.fleet.shards
 
@@ -159,7 +161,7 @@ class FakeInjector(Injector):
             raise OSError("the eye is broken")
         return self.fleet.sample()
 
-    def begin(self, action: Begin) -> None:
+    def _inject(self, action: Begin, active: ActiveFault) -> None:
         names = [name for group in action.groups for name in group]
         self.done.append(f"{action.fault.fault} {' '.join(names)}")
         if action.fault.fault is FaultKind.KILL:
@@ -169,9 +171,6 @@ class FakeInjector(Injector):
         else:
             self.open.add(action.number)
             self.fleet.away |= dict.fromkeys(action.groups[0], 1e9)
-
-    def arm(self, action: Arm) -> None:
-        self.done.append(f"arm {action.process}")
 
     def heal(self, number: int) -> None:
         self.done.append("heal")

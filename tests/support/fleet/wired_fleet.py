@@ -5,12 +5,12 @@ another's; the supervisor runs in a thread of the test.
 """
 
 import threading
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 
 from benchmarks.harness.process import environment
 from diloco_fleet.chaos.network.proxy import ProxiedLink, Proxies, Way
-from diloco_fleet.chaos.process.wiring import Disturb, Wiring
+from diloco_fleet.chaos.process.wiring import Wiring
 from diloco_fleet.local.journal import FleetJournal
 from diloco_fleet.local.plan import Plan, make_plan
 from diloco_fleet.local.prepare import with_corpus, write_run
@@ -21,6 +21,8 @@ from diloco_fleet.local.supervisor import Bounds, RunOutcome, Supervisor
 from diloco_fleet.run_files import FLEET, RunFiles
 from tests.support.fleet.fault_script import FaultScript
 from tests.support.fleet.view import PATIENCE_S, FleetView
+
+Disturb = Callable[[ProxiedLink], None]
 
 
 class WiredFleet(FleetView):

@@ -13,7 +13,7 @@ from decoupled_diloco.errors import Reason
 from decoupled_diloco.storage.buffer_sets import BufferSet
 from decoupled_diloco.values.urls import Url
 from decoupled_diloco.values.versions import digest_of
-from diloco_fleet.chaos.process.faults import end_hang, hang
+from diloco_fleet.chaos.process.disks import end_hang, hang
 from synchronizer_server.node.restore import complete_snapshots, restore_store
 from synchronizer_server.store import scrubbing
 from synchronizer_server.tape.reader import Tape

@@ -44,7 +44,7 @@ GROUPS = (("learner-2", "synchronizer-1"), ("learner-0", "learner-1", "synchroni
 def test_containers_have_the_names_that_scenarios_use(engine: FakeEngine) -> None:
     """Names follow service and number, regardless of learner ids. Tool containers get none."""
     fleet = ComposedFleet(cast("Any", engine), PROJECT)
-    assert {name: fleet.container(name).id for name in fleet.names()} == {
+    assert {name: fleet.container(name).id for name in fleet.names} == {
         "learner-0": "learner-1", "learner-1": "learner-2", "learner-2": "learner-b-1",
         "synchronizer-0": "synchronizer-1", "synchronizer-1": "standby-2", "redis": "redis-1",
     }  # fmt: skip
@@ -163,7 +163,7 @@ def test_recreated_container_keeps_its_name(
     anew.attrs["RestartCount"] = 1
     fleet.refresh()
     assert fleet.container("learner-2") is anew
-    assert fleet.restarts()["learner-2"] == 3
+    assert fleet.sample().restarts["learner-2"] == 3
     assert fleet.learner_ids() == {
         "amber": "learner-0", "birch": "learner-1", "dogwood": "learner-2"
     }  # fmt: skip
@@ -177,9 +177,9 @@ def test_missing_container_does_not_stop_sampling(
     fleet = ComposedFleet(cast("Any", engine), PROJECT)
     engine.all.remove(engine.by_service("learner-b"))
     fleet.refresh()
-    assert "learner-2" in fleet.names()
-    assert "learner-2" not in fleet.running()
-    assert fleet.restarts()["learner-2"] == 0
+    assert "learner-2" in fleet.names
+    assert "learner-2" not in fleet.sample().running
+    assert fleet.sample().restarts["learner-2"] == 0
     with raises(Reason.TARGET_NOT_FOUND, "learner-2", "gone"):
         inject(injector, KILL, "learner-2")
 
@@ -227,7 +227,7 @@ def test_one_off_container_is_ignored(engine: FakeEngine) -> None:
     """`docker compose run learner` leaves one, with the labels of its service."""
     once = engine.make_anew("learner-b")
     once.labels = {**once.labels, "com.docker.compose.oneoff": "True"}
-    assert "learner-2" not in ComposedFleet(cast("Any", engine), PROJECT).names()
+    assert "learner-2" not in ComposedFleet(cast("Any", engine), PROJECT).names
 
 
 def test_healing_restores_static_addresses(engine: FakeEngine, injector: DockerInjector) -> None:

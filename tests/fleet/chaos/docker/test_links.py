@@ -6,8 +6,9 @@ import pytest
 
 from decoupled_diloco.errors import DilocoError, Reason
 from diloco_fleet.chaos import host as docker_host
+from diloco_fleet.chaos.docker import links
 from diloco_fleet.chaos.docker.injector import DockerInjector
-from diloco_fleet.chaos.docker.links import Links, discipline
+from diloco_fleet.chaos.docker.links import discipline
 from diloco_fleet.chaos.host import Host
 from diloco_fleet.chaos.network import packet_delay
 from diloco_fleet.chaos.scenario import Fault, FaultKind
@@ -63,7 +64,7 @@ def test_without_netem_packets_are_held_in_user_space(
 
 
 def test_packets_that_were_not_held_to_the_end_are_reported_and_nothing_is_left(
-    engine: FakeEngine, host: FakeHost
+    host: FakeHost, injector: DockerInjector, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     class Broken(FakeHold):
         def end(self) -> None:
@@ -71,7 +72,7 @@ def test_packets_that_were_not_held_to_the_end_are_reported_and_nothing_is_left(
             self.problem = "packets of learner-0 were not held to the end: exit code -9"
 
     host.without = {"netem"}
-    injector = DockerInjector(cast("Any", engine), PROJECT, host, Links(host, Broken))
+    monkeypatch.setattr(links, "PacketDelay", Broken)
     inject(injector, LATE, "learner-0")
     with raises(Reason.FAULT_IMPOSSIBLE, "learner-0", "held"):
         injector.heal(0)

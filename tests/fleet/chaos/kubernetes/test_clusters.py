@@ -11,7 +11,7 @@ from decoupled_diloco.errors import DilocoError, UsageError
 from diloco_fleet.chaos.conductor import Begin
 from diloco_fleet.chaos.injector import refuse_impossible
 from diloco_fleet.chaos.kubernetes import filters
-from diloco_fleet.chaos.kubernetes.filters import FilterBarrier
+from diloco_fleet.chaos.kubernetes.filters import FilterPartition
 from diloco_fleet.chaos.kubernetes.fleet import KubernetesFleet
 from diloco_fleet.chaos.kubernetes.injector import KubernetesInjector
 from diloco_fleet.chaos.kubernetes.lease import clear_up
@@ -80,7 +80,7 @@ def address(pod):
 
 
 def cut(injector, one, other=None):
-    other = other or tuple(injector.names() - set(one))
+    other = other or tuple(injector.names - set(one))
     injector.begin(Begin(number=0, fault=CUT_OFF, groups=(one, other)))
 
 
@@ -98,7 +98,7 @@ def test_the_scenarios_are_accepted_and_an_island_is_one_learner(clusters, hub, 
     injector = KubernetesInjector(clusters, partition=partition)
     for name in ("learner-kill", "leader-kill", "shard-kill", "datacenter-partition"):
         refuse_impossible(injector, load_scenario(name))
-    assert injector.names() == {
+    assert injector.names == {
         *("learner-0", "learner-1", "synchronizer-0", "synchronizer-1", "redis", "evaluator"),
         *("shard-0", "shard-1", "shard-0-replica-1", "shard-1-replica-1"),
     }
@@ -142,7 +142,10 @@ def test_pods_with_the_same_hostname_are_told_apart_by_their_ids():
         for _ in range(2):
             assert fleet.identify(hosts) == {"a-1": "learner-1", "b-1": "learner-4"}
         assert len(fakes["b"].executed) == 1
-        assert (fleet.nodes()["learner-1"], fleet.nodes()["learner-4"]) == ("a/node-a", "b/node-a")
+        assert (fleet.sample().nodes["learner-1"], fleet.sample().nodes["learner-4"]) == (
+            "a/node-a",
+            "b/node-a",
+        )
 
 
 def test_killing_an_island_reaches_all_its_pods_and_is_one_restart(both, hub, far):
@@ -245,7 +248,7 @@ def test_an_exact_cut_is_refused_if_it_would_cut_off_a_standby_in_another_cluste
         return clusters[name == "synchronizer-1" or name.startswith("learner")]
 
     monkeypatch.setattr(KubernetesFleet, "cluster", cluster_of_process)
-    monkeypatch.setattr(FilterBarrier, "refusal", lambda _: "")
+    monkeypatch.setattr(FilterPartition, "refusal", lambda _: "")
     with pytest.raises(UsageError, match="the hub spans several clusters"):
         refuse_impossible(both, load_scenario("leader-cut-off"))
     refuse_impossible(both, load_scenario("one-way-partition"))
@@ -314,4 +317,4 @@ def test_a_pod_that_has_gone_does_not_count_as_admitting_the_filter(fake, cluste
     fleet.refresh()
     for hostname in {x["spec"]["hostname"] for x in fake.objects["Pod"].values()} - {spared}:
         fake.end(hostname)
-    assert "violates PodSecurity" in FilterBarrier(fleet).refusal()
+    assert "violates PodSecurity" in FilterPartition.refusal(fleet)

@@ -4,7 +4,6 @@ import os
 import shutil
 import signal
 import subprocess
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -19,11 +18,11 @@ from diloco_fleet.admin.status import Seen
 from diloco_fleet.chaos.conductor import Begin
 from diloco_fleet.chaos.kubernetes.fleet import KubernetesFleet
 from diloco_fleet.chaos.kubernetes.injector import KubernetesInjector
-from diloco_fleet.chaos.kubernetes.partition import KubernetesPartitions
 from diloco_fleet.chaos.kubernetes.pods import SIGNAL
-from diloco_fleet.chaos.kubernetes.policies import CUT, PolicyBarrier, selects
+from diloco_fleet.chaos.kubernetes.policies import CUT, PolicyPartition, selects
 from diloco_fleet.chaos.sample import LearnerSeen, Sample
 from diloco_fleet.chaos.scenario import Fault, FaultKind
+from diloco_fleet.chaos.undo import ActiveFault
 from diloco_fleet.chaos.watch import Watch
 from tests.support.chaos.bench import (
     AT,
@@ -56,9 +55,9 @@ def test_pods_have_the_names_that_scenarios_use(fake: FakeCluster, cluster: Clus
     fake.end("learner-1")
     fleet = KubernetesFleet([cluster])
     learners = {f"learner-{index}" for index in range(4)}
-    assert fleet.names() == learners | {"synchronizer-0", "synchronizer-1", "redis"}
+    assert fleet.names == learners | {"synchronizer-0", "synchronizer-1", "redis"}
     assert fleet.identify({"b": "learner-b"}) == {"b": "learner-3"}
-    assert set(fleet.running()) == fleet.names() - {"learner-1"}
+    assert set(fleet.sample().running) == fleet.names - {"learner-1"}
     with pytest.raises(DilocoError, match="learner-1 has no pod") as caught:
         fleet.pod("learner-1")
     assert caught.value.reason is Reason.TARGET_NOT_FOUND
@@ -75,7 +74,7 @@ def test_replacement_pod_counts_as_a_restart_and_keeps_its_name(
     fleet.await_another("redis")
     fake.renew(fake.pod("redis-0"))
     fleet.refresh()
-    found = {name: count for name, count in fleet.restarts().items() if count}
+    found = {name: count for name, count in fleet.sample().restarts.items() if count}
     assert found == {"synchronizer-0": 3, "learner-1": 1}
 
 
@@ -292,17 +291,17 @@ def test_isolated_pod_reaches_its_own_group_and_not_the_other(
 ) -> None:
     """This also holds for a replacement pod. Both groups reach the pods in neither group."""
     fleet = KubernetesFleet([cluster])
-    partitions = KubernetesPartitions(fleet, [PolicyBarrier(fleet)])
-    undoings: list[Callable[[], None]] = []
+    active = ActiveFault()
     groups = (("learner-1",), ("synchronizer-0", "synchronizer-1"))
-    partitions.cut(Begin(number=4, fault=CUT_OFF, groups=groups), undoings.append)
+    PolicyPartition(fleet, Begin(number=4, fault=CUT_OFF, groups=groups), active).cut()
     [policy] = fake.objects["NetworkPolicy"].values()
     [ingress], peers = policy["spec"]["ingress"], policy["spec"]["egress"][0]["to"]
     assert ingress["from"] == peers
     fake.renew(fake.pod("learner-1"))
     fake.renew(fake.pod("learner-2"))
     fleet.refresh()
-    partitions.maintain()
+    [maintain] = active.upkeep
+    maintain()
     labels = {x["spec"]["hostname"]: x["metadata"]["labels"] for x in fake.objects["Pod"].values()}
     assert {x for x in labels if selects(policy["spec"]["podSelector"], labels[x])} == {"learner-1"}
     met = {x for x in labels if any(selects(y["podSelector"], labels[x]) for y in peers)}
@@ -310,20 +309,20 @@ def test_isolated_pod_reaches_its_own_group_and_not_the_other(
     assert fake.asked.index("POST /apis/networking.k8s.io/v1/namespaces/diloco/networkpolicies") < (
         fake.asked.index("PATCH /api/v1/namespaces/diloco/pods/learner-1-x2")
     ), "nobody is labelled before there is what denies"
-    for undoing in reversed(undoings):
-        undoing()
+    active.undo()
     assert not fake.marks()
 
 
 @pytest.mark.parametrize(("silent_s", "said"), [(1.0, "learner-1 reached the leader"), (25.0, "")])
 def test_ineffective_partition_is_detected(cluster: Cluster, silent_s: float, said: str) -> None:
     fleet = KubernetesFleet([cluster])
-    partitions, undoings = KubernetesPartitions(fleet, [PolicyBarrier(fleet)]), []
+    active = ActiveFault()
     groups = (("learner-1",), ("synchronizer-0",))
-    partitions.cut(Begin(number=0, fault=CUT_OFF, groups=groups), undoings.append)
+    PolicyPartition(fleet, Begin(number=0, fault=CUT_OFF, groups=groups), active).cut()
+    [watch], [check] = active.watchers, active.checks
     for at_s in (100.0, 120.0):
         learner = LearnerSeen(state="live", incarnation=(1, 1), accepted=1, silent_s=silent_s)
-        partitions.watch(
+        watch(
             Sample(
                 at_s=at_s,
                 running=frozenset(),
@@ -331,9 +330,8 @@ def test_ineffective_partition_is_detected(cluster: Cluster, silent_s: float, sa
                 learners={"learner-1": learner},
             )
         )
-    for undoing in reversed(undoings):
-        undoing()
-    heard = partitions.leaks(0)
+    active.undo()
+    heard = check()
     assert said in heard
     assert bool(said) == bool(heard)
 

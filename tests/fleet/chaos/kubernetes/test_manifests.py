@@ -80,15 +80,15 @@ def test_the_shipped_fleet_is_known_by_its_names_and_what_it_writes_is_found(
     fleet = KubernetesFleet([cluster])
     learners = {f"learner-{index}" for index in range(3)}
     synchronizers = {"synchronizer-0", "synchronizer-1"}
-    assert fleet.names() == learners | synchronizers | {"redis", "evaluator"}
+    assert fleet.names == learners | synchronizers | {"redis", "evaluator"}
     assert {grpc_port(fleet.pod(name)) for name in synchronizers} == {50051}
-    for name in fleet.names():
+    for name in fleet.names:
         assert shares_processes(fleet.pod(name)), name
-    fleet.collect(fleet.names())
+    fleet.collect(fleet.names)
     read = {command[-1].split(" in ")[1].partition(";")[0] for _, command in fake.executed}
     journal, metrics = "/var/lib/diloco/state/journal.jsonl", "/var/lib/diloco/run/metrics/*.jsonl"
     assert read == {f"{x}.[0-9]* {x}" for x in (journal, metrics)}, "the rotated files first"
-    assert len(fake.executed) == len(fleet.names()) - 1, "of all but Redis"
+    assert len(fake.executed) == len(fleet.names) - 1, "of all but Redis"
 
 
 @pytest.mark.integration
@@ -97,7 +97,7 @@ def test_shards_of_the_chart_have_the_names_of_diloco_run_and_can_be_killed(
 ) -> None:
     fake.lay_out(render(synchronizer={"shards": 2}))
     fleet = KubernetesFleet([cluster])
-    assert {x: fleet.pod(x)["metadata"]["name"] for x in fleet.names() if is_shard(x)} == {
+    assert {x: fleet.pod(x)["metadata"]["name"] for x in fleet.names if is_shard(x)} == {
         "shard-0": "synchronizer-0-shard-0",
         "shard-1": "synchronizer-0-shard-1",
         "shard-0-replica-1": "synchronizer-1-shard-0",
@@ -109,7 +109,9 @@ def test_shards_of_the_chart_have_the_names_of_diloco_run_and_can_be_killed(
     [(pod, command)] = fake.executed
     assert (pod, command[-2:]) == ("synchronizer-1-shard-0", ["KILL", "diloco-synchron"])
     fleet.refresh()
-    assert {name for name, count in fleet.restarts().items() if count} == {"shard-0-replica-1"}
+    assert {name for name, count in fleet.sample().restarts.items() if count} == {
+        "shard-0-replica-1"
+    }
 
 
 @pytest.mark.integration

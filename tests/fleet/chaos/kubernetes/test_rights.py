@@ -13,9 +13,10 @@ from diloco_fleet.admin.kubernetes.cluster import Cluster, Object
 from diloco_fleet.chaos.injector import refuse_impossible
 from diloco_fleet.chaos.kubernetes.injector import KubernetesInjector
 from diloco_fleet.chaos.kubernetes.lease import LEASE, clear_up, lock_namespace
-from diloco_fleet.chaos.kubernetes.nodes import Drains
+from diloco_fleet.chaos.kubernetes.nodes import drain
 from diloco_fleet.chaos.scenario import Fault, FaultKind
 from diloco_fleet.chaos.scenario_file import ON_FILES, SHIPPED, load_scenario
+from diloco_fleet.chaos.undo import ActiveFault
 from diloco_fleet.commands import chaos
 from tests.support.chaos.bench import CUT as CUT_OFF
 from tests.support.chaos.bench import (
@@ -156,7 +157,7 @@ def test_a_node_that_another_namespace_drains_stays_closed(
 ) -> None:
     """Nodes are cluster-scoped, and the Lease covers only one namespace."""
     cluster.namespace = "elsewhere"
-    Drains(cluster).begin(0, [fake.pod("learner-0")], quiet)
+    drain(cluster, [fake.pod("learner-0")], ActiveFault())
     cluster.namespace = NAMESPACE
     with lock_namespace(cluster, lost=quiet, echo=quiet):
         assert fake.objects["Node"]["node-a"]["spec"]["unschedulable"]

@@ -7,6 +7,7 @@ import subprocess
 import sys
 import threading
 import time
+from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
@@ -16,11 +17,12 @@ import pytest
 
 from benchmarks.harness.polling import wait_for
 from decoupled_diloco.errors import Reason
-from diloco_fleet.chaos.docker.links import LinkedContainer, Links, PacketDelay
+from diloco_fleet.chaos.docker import links
+from diloco_fleet.chaos.docker.links import LinkedContainer, PacketDelay, disturb
 from diloco_fleet.chaos.host import Host
 from diloco_fleet.chaos.network import packet_delay
 from diloco_fleet.chaos.scenario import Fault, FaultKind
-from diloco_fleet.chaos.undo import Undo
+from diloco_fleet.chaos.undo import ActiveFault
 from tests.support.chaos.bridged import PATIENCE_S, Bridged, network_of
 from tests.support.messages import raises
 
@@ -52,17 +54,17 @@ def bridged() -> Iterator[Bridged]:
         yield Bridged(stack, 3)
 
 
+Active = defaultdict[int, ActiveFault]
+
+
 @pytest.fixture
-def undo(bridged: Bridged) -> Iterator[Undo]:
-    made = Undo()
+def active(bridged: Bridged) -> Iterator[Active]:
+    """The faults by number. Those that a test leaves are undone."""
+    made: Active = defaultdict(ActiveFault)
     yield made
-    assert made.heal_all() == []
+    for fault in reversed(made.values()):
+        fault.undo()
     assert rules() == []
-
-
-@pytest.fixture
-def links() -> Links:
-    return Links(WithoutNetem())
 
 
 def rules() -> list[str]:
@@ -90,53 +92,53 @@ def send(near: socket.socket, far: socket.socket, num_packets: int) -> list[int]
     return arrived
 
 
-def test_only_the_targets_traffic_is_delayed(bridged: Bridged, links: Links, undo: Undo) -> None:
+def test_only_the_targets_traffic_is_delayed(bridged: Bridged, active: Active) -> None:
     """Each direction has the configured delay. Other containers and the host are unaffected."""
-    links.disturb(0, LATE, bridged.containers[0], lambda x: undo.add(0, x))
+    disturb(WithoutNetem(), LATE, bridged.containers[0], active[0])
     assert 2 * DELAY_S <= bridged.rtt_s(0, 1) < 4 * DELAY_S
     assert 2 * DELAY_S <= bridged.rtt_s(2, 0) < 4 * DELAY_S
     assert bridged.rtt_s(1, 2) < DELAY_S
     assert bridged.rtt_s(None, 0) < DELAY_S
-    undo.heal(0)
-    links.check(0)
+    active[0].undo()
+    active[0].check()
     assert bridged.rtt_s(0, 1) < DELAY_S
     assert rules() == []
     assert queues() == 0
 
 
-def test_packets_are_late_by_netem_where_the_kernel_has_it(bridged: Bridged, undo: Undo) -> None:
-    Links(Host()).disturb(0, LATE, bridged.containers[0], lambda x: undo.add(0, x))
+def test_packets_are_late_by_netem_where_the_kernel_has_it(
+    bridged: Bridged, active: Active
+) -> None:
+    disturb(Host(), LATE, bridged.containers[0], active[0])
     assert (queues() == 0) is (Host().refusal("netem", "delay", "1ms") == "")
     assert 2 * DELAY_S <= bridged.rtt_s(0, 1) < 4 * DELAY_S
-    undo.heal(0)
+    active[0].undo()
     assert bridged.rtt_s(0, 1) < DELAY_S
 
 
-def test_ipv6_is_late_as_well(bridged: Bridged, links: Links, undo: Undo) -> None:
+def test_ipv6_is_late_as_well(bridged: Bridged, active: Active) -> None:
     if not bridged.ipv6:
         pytest.skip("the kernel has no IPv6")
     assert bridged.rtt_s(0, 1, ipv6=True) < DELAY_S
-    links.disturb(0, LATE, bridged.containers[0], lambda x: undo.add(0, x))
+    disturb(WithoutNetem(), LATE, bridged.containers[0], active[0])
     assert 2 * DELAY_S <= bridged.rtt_s(0, 1, ipv6=True) < 4 * DELAY_S
     assert bridged.rtt_s(1, 2, ipv6=True) < DELAY_S
 
 
 def test_packets_keep_their_order_and_those_that_wait_at_the_end_are_let_go(
-    bridged: Bridged, links: Links, undo: Undo
+    bridged: Bridged, active: Active
 ) -> None:
-    links.disturb(0, LATE, bridged.containers[0], lambda x: undo.add(0, x))
+    disturb(WithoutNetem(), LATE, bridged.containers[0], active[0])
     near, far = (bridged.socket(index, socket.SOCK_DGRAM) for index in (0, 1))
     assert send(near, far, 500) == list(range(500))
     near.sendto(b"last", far.getsockname())
-    undo.heal(0)
+    active[0].undo()
     far.settimeout(PATIENCE_S)
     assert far.recv(16) == b"last"
 
 
-def test_a_flow_keeps_its_order_while_it_is_healed(
-    bridged: Bridged, links: Links, undo: Undo
-) -> None:
-    links.disturb(0, LATE, bridged.containers[0], lambda x: undo.add(0, x))
+def test_a_flow_keeps_its_order_while_it_is_healed(bridged: Bridged, active: Active) -> None:
+    disturb(WithoutNetem(), LATE, bridged.containers[0], active[0])
     near, far = (bridged.socket(index, socket.SOCK_DGRAM) for index in (0, 1))
     healed = threading.Event()
 
@@ -150,7 +152,7 @@ def test_a_flow_keeps_its_order_while_it_is_healed(
     sending = threading.Thread(target=flow)
     sending.start()
     arrived = [int.from_bytes(far.recv(16), "big")]
-    undo.heal(0)
+    active[0].undo()
     healed.set()
     while arrived[-1] != 1 << 31:
         arrived.append(int.from_bytes(far.recv(16), "big"))
@@ -158,9 +160,9 @@ def test_a_flow_keeps_its_order_while_it_is_healed(
     assert arrived == sorted(arrived)
 
 
-def test_a_stream_still_carries_a_lot(bridged: Bridged, links: Links, undo: Undo) -> None:
+def test_a_stream_still_carries_a_lot(bridged: Bridged, active: Active) -> None:
     """No packet that waits counts against its sender."""
-    links.disturb(0, LATE, bridged.containers[0], lambda x: undo.add(0, x))
+    disturb(WithoutNetem(), LATE, bridged.containers[0], active[0])
     near, far = bridged.connect(0, 1)
     data = bytes(range(256)) * (32 << 10)
     sending = threading.Thread(target=near.sendall, args=(data,))
@@ -176,9 +178,9 @@ def test_a_stream_still_carries_a_lot(bridged: Bridged, links: Links, undo: Undo
 
 
 def test_a_share_of_what_a_container_sends_is_lost_and_nothing_of_what_it_gets(
-    bridged: Bridged, links: Links, undo: Undo
+    bridged: Bridged, active: Active
 ) -> None:
-    links.disturb(0, LOSSY, bridged.containers[0], lambda x: undo.add(0, x))
+    disturb(WithoutNetem(), LOSSY, bridged.containers[0], active[0])
     near, far = (bridged.socket(index, socket.SOCK_DGRAM) for index in (0, 1))
     arrived = send(near, far, 2000)
     # Six standard deviations of a fair draw.
@@ -188,34 +190,34 @@ def test_a_share_of_what_a_container_sends_is_lost_and_nothing_of_what_it_gets(
 
 
 def test_two_at_once_have_queues_of_their_own_and_both_delays_add_up(
-    bridged: Bridged, links: Links, undo: Undo
+    bridged: Bridged, active: Active
 ) -> None:
     for index in (0, 1):
-        links.disturb(index, LATE, bridged.containers[index], lambda x, i=index: undo.add(i, x))  # type: ignore[misc]
+        disturb(WithoutNetem(), LATE, bridged.containers[index], active[index])
     assert queues() == 2
     assert 4 * DELAY_S <= bridged.rtt_s(0, 1) < 8 * DELAY_S
-    undo.heal(0)
+    active[0].undo()
     assert 2 * DELAY_S <= bridged.rtt_s(0, 1) < 4 * DELAY_S
 
 
-def test_healing_leaves_rules_of_others_alone(bridged: Bridged, links: Links, undo: Undo) -> None:
+def test_healing_leaves_rules_of_others_alone(bridged: Bridged, active: Active) -> None:
     theirs = ("iptables", "-t", "mangle", "-A", "FORWARD", "-j", "NFQUEUE", "--queue-num", "7")
     Host().run(*theirs, "--queue-bypass")
     before = rules()
-    links.disturb(0, LATE, bridged.containers[0], lambda x: undo.add(0, x))
+    disturb(WithoutNetem(), LATE, bridged.containers[0], active[0])
     assert len(rules()) > len(before)
-    undo.heal(0)
+    active[0].undo()
     assert rules() == before
     Host().run(*(x.replace("-A", "-D") for x in theirs), "--queue-bypass")
 
 
-def test_a_container_that_died_needs_no_healing(bridged: Bridged, links: Links, undo: Undo) -> None:
-    links.disturb(0, LATE, bridged.containers[0], lambda x: undo.add(0, x))
-    links.disturb(1, SLOW, bridged.containers[1], lambda x: undo.add(1, x))
+def test_a_container_that_died_needs_no_healing(bridged: Bridged, active: Active) -> None:
+    disturb(WithoutNetem(), LATE, bridged.containers[0], active[0])
+    disturb(WithoutNetem(), SLOW, bridged.containers[1], active[1])
     bridged.end(0)
     bridged.end(1)
-    undo.heal(0)
-    undo.heal(1)
+    active[0].undo()
+    active[1].undo()
     assert rules() == []
 
 
@@ -223,9 +225,11 @@ def test_rules_go_with_a_conductor_that_is_killed(bridged: Bridged) -> None:
     """It had no chance to heal anything."""
     program = f"""
 import sys
-from diloco_fleet.chaos.docker.links import LinkedContainer, Links
+from diloco_fleet.chaos.docker.links import LinkedContainer, disturb
+from diloco_fleet.chaos.undo import ActiveFault
 from tests.fleet.chaos.network.test_packet_delay_links import LATE, WithoutNetem
-Links(WithoutNetem()).disturb(0, LATE, {bridged.containers[0]!r}, lambda undo: None)
+active = ActiveFault()
+disturb(WithoutNetem(), LATE, {bridged.containers[0]!r}, active)
 print("begun", flush=True)
 sys.stdin.read()
 """
@@ -240,7 +244,7 @@ sys.stdin.read()
 
 
 def test_a_holder_that_is_killed_holds_nothing_up_and_is_noticed(
-    bridged: Bridged, undo: Undo
+    bridged: Bridged, active: Active, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     made: list[PacketDelay] = []
 
@@ -248,37 +252,37 @@ def test_a_holder_that_is_killed_holds_nothing_up_and_is_noticed(
         made.append(PacketDelay(*arguments))
         return made[-1]
 
-    links = Links(WithoutNetem(), hold)
-    links.disturb(0, LATE, bridged.containers[0], lambda x: undo.add(0, x))
+    monkeypatch.setattr(links, "PacketDelay", hold)
+    disturb(WithoutNetem(), LATE, bridged.containers[0], active[0])
     assert made[0].process is not None
     made[0].process.send_signal(signal.SIGKILL)
     wait_for(lambda: queues() == 0, "it is dead")
     assert bridged.rtt_s(0, 1) < DELAY_S, "the rules let everything through"
     assert rules()
-    undo.heal(0)
+    active[0].undo()
     assert rules() == []
     with raises(Reason.FAULT_IMPOSSIBLE, "learner-0", "exit code -9"):
-        links.check(0)
+        active[0].check()
 
 
 def test_holder_that_cannot_start_reports_why_and_leaves_no_rules(
-    bridged: Bridged, links: Links, undo: Undo, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    bridged: Bridged, active: Active, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for program in ("ip", "nsenter"):
         (tmp_path / program).symlink_to(str(shutil.which(program)))
     with monkeypatch.context() as patched:
         patched.setenv("PATH", str(tmp_path))
         with raises(Reason.FAULT_IMPOSSIBLE, "learner-0", "iptables"):
-            links.disturb(0, LATE, bridged.containers[0], lambda x: undo.add(0, x))
-        undo.heal(0)
+            disturb(WithoutNetem(), LATE, bridged.containers[0], active[0])
+        active[0].undo()
     assert rules() == []
     assert queues() == 0
 
 
 def test_rate_limit_applies_both_ways_and_keeps_foreign_qdiscs(
-    bridged: Bridged, links: Links, undo: Undo
+    bridged: Bridged, active: Active
 ) -> None:
-    links.disturb(0, SLOW, bridged.containers[0], lambda x: undo.add(0, x))
+    disturb(WithoutNetem(), SLOW, bridged.containers[0], active[0])
     near, far = bridged.connect(0, 1)
     for sender, receiver in ((near, far), (far, near)):
         begin = time.monotonic()
@@ -291,10 +295,10 @@ def test_rate_limit_applies_both_ways_and_keeps_foreign_qdiscs(
         # 8 Mbit/s are 1 MB/s, after a burst of 32 kB.
         assert time.monotonic() - begin > 0.4
     with raises(Reason.FAULT_IMPOSSIBLE, "eth0", "learner-0"):
-        links.disturb(1, SLOW, bridged.containers[0], lambda x: undo.add(1, x))
-    undo.heal(1)
+        disturb(WithoutNetem(), SLOW, bridged.containers[0], active[1])
+    active[1].undo()
     assert "tbf" in Host().run("tc", "qdisc", "show", "dev", "v0")
-    undo.heal(0)
+    active[0].undo()
     assert "tbf" not in Host().run("tc", "qdisc", "show", "dev", "v0")
 
 
@@ -303,13 +307,13 @@ def test_bound_queue_is_not_taken(bridged: Bridged) -> None:
         assert (one.number, other.number) == (30_000, 30_001)
 
 
-def test_a_container_in_the_network_of_the_host_is_refused(links: Links, bridged: Bridged) -> None:
+def test_a_container_in_the_network_of_the_host_is_refused(bridged: Bridged) -> None:
     """Shaping its links would affect the whole host."""
     process = subprocess.Popen(["sleep", "600"])
     try:
         mine = LinkedContainer(name="learner-9", container_id="/", pid=process.pid, ipv6=False)
         with raises(Reason.FAULT_IMPOSSIBLE, "learner-9", "host"):
-            links.disturb(0, SLOW, mine, lambda _: None)
+            disturb(WithoutNetem(), SLOW, mine, ActiveFault())
     finally:
         process.kill()
         process.wait()

@@ -12,7 +12,7 @@ import pytest
 
 from benchmarks.harness.polling import wait_for
 from diloco_fleet.chaos.conductor import Begin
-from diloco_fleet.chaos.docker.partition import Filters
+from diloco_fleet.chaos.docker.partition import filter_packets, filter_refusal
 from diloco_fleet.chaos.host import Host
 from diloco_fleet.chaos.kubernetes.injector import KubernetesInjector
 from tests.support.chaos.bench import CUT, inject_into_pods
@@ -113,20 +113,16 @@ def test_an_open_connection_can_be_silenced_in_one_direction(bridged, start, dir
 
 
 def test_the_docker_injector_cuts_a_container_off_from_one_peer_only(bridged, monkeypatch):
-    def container(name):
-        networks = {"bridge": {"IPAddress": bridged.address(int(name))}}
-        return SimpleNamespace(id=name, attrs={"NetworkSettings": {"Networks": networks}})
-
     fleet = SimpleNamespace(
-        there=lambda: frozenset("012"),
-        container=container,
-        pid=lambda name: bridged.containers[int(name)].pid,
+        names=frozenset("012"),
+        networks=lambda names: [("bridge", {"IPAddress": bridged.address(int(x))}) for x in names],
+        linked=lambda name: bridged.containers[int(name)],
     )
     monkeypatch.setattr(Host, "owns", lambda *_: True)
     (_, site), (_, standby) = connections = bridged.connect(0, 1), bridged.connect(0, 2)
-    filters, undos = Filters(Host(), fleet), []
-    assert filters.refusal() == ""
-    filters.cut(Begin(number=0, fault=CUT, groups=(("0",), ("1",))), undos.append)
+    undos = []
+    assert filter_refusal(Host(), fleet) == ""
+    filter_packets(Host(), fleet, Begin(number=0, fault=CUT, groups=(("0",), ("1",))), undos.append)
     for leader, _ in connections:
         leader.sendall(b"x")
     assert arrives(standby, PATIENCE_S)

@@ -20,6 +20,7 @@ from diloco_fleet.chaos.process.point_faults import PointFaults, Skew
 from diloco_fleet.chaos.sample import Sample, advance, begin
 from diloco_fleet.chaos.scenario import Fault, FaultKind, Hypothesis, Scenario
 from diloco_fleet.chaos.schedule import draw_schedule
+from diloco_fleet.chaos.undo import ActiveFault
 from diloco_fleet.chaos.watch import with_answers
 from diloco_fleet.report.records import parse_metrics
 
@@ -48,7 +49,7 @@ def test_fault_point_fires_only_once_armed(points: PointFaults) -> None:
     leader, by_leader = process(points, environment, "synchronizer-0")
     learner.reach(FaultPoint.MID_RECOVERY)
     assert points.triggered() == {}
-    points.arm(0, "learner-*")
+    points.arm(0, "learner-*", ActiveFault().keep)
     leader.reach(FaultPoint.MID_RECOVERY)
     learner.reach(FaultPoint.MID_PUSH)
     learner.reach(FaultPoint.MID_RECOVERY)
@@ -59,8 +60,9 @@ def test_fault_point_fires_only_once_armed(points: PointFaults) -> None:
 
 def test_disarmed_fault_point_does_not_fire(points: PointFaults) -> None:
     learner, by_learner = process(points, points.environment(), "learner-1")
-    points.arm(0, "learner-*")
-    points.disarm(0)
+    active = ActiveFault()
+    points.arm(0, "learner-*", active.keep)
+    active.undo()
     learner.reach(FaultPoint.MID_RECOVERY)
     assert by_learner == []
 

@@ -14,16 +14,14 @@ import pytest
 from benchmarks.harness.polling import wait_for
 from decoupled_diloco.errors import DilocoError
 from diloco_fleet.chaos import pidfd
-from diloco_fleet.chaos.conductor import Arm, Begin
+from diloco_fleet.chaos.conductor import Begin
 from diloco_fleet.chaos.pidfd import Frozen
 from diloco_fleet.chaos.process import own_fleet
 from diloco_fleet.chaos.process.disks import Disks
-from diloco_fleet.chaos.process.faults import ProcessFaults, no_such_fault_because
-from diloco_fleet.chaos.process.own_fleet import OwnFleet
-from diloco_fleet.chaos.process.point_faults import PointFaults
-from diloco_fleet.chaos.scenario import Fault, FaultKind, Hypothesis, Scenario
-from diloco_fleet.chaos.schedule import draw_schedule
+from diloco_fleet.chaos.process.own_fleet import ProcessInjector
+from diloco_fleet.chaos.scenario import Fault, FaultKind
 from tests.support.chaos.bench import AT, CUT, FREEZE, KILL, PATIENCE_S, SLOW, Processes, is_frozen
+from tests.support.chaos.play import scenario
 
 
 def test_a_partition_cuts_no_link_within_a_group(tmp_path: Path) -> None:
@@ -45,8 +43,9 @@ def test_a_partition_that_would_cut_no_link_is_no_fault(tmp_path: Path) -> None:
     apart = Fault(
         fault=FaultKind.PARTITION, between=("learner-0", "every learner"), duration_s=5.0, **AT
     )
-    assert "no link" in no_such_fault_because(apart, attached=False)
-    assert no_such_fault_because(CUT, attached=False) == ""
+    injector = ProcessInjector(scenario(apart, CUT), tmp_path / "run", {}, print)
+    assert "no link" in injector.refusal(apart)
+    assert injector.refusal(CUT) == ""
     bench = Processes(tmp_path)
     try:
         with pytest.raises(DilocoError, match="no link"):
@@ -109,17 +108,11 @@ def test_failed_freeze_leaves_no_guard(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_healing_a_fault_point_resumes_only_its_own_process(tmp_path: Path) -> None:
     """This also holds if the process reached the point just before it was disarmed."""
     stop = Fault(fault=FaultKind.FREEZE, who="random learner", on="mid_push", duration_s=5.0)
-    chosen = Scenario(
-        name="x", about="", duration_s=9.0, faults=(stop, stop), steady=Hypothesis(expired=0)
-    )
-    points = PointFaults(tmp_path / "faults", chosen, draw_schedule(chosen, 0))
-    points.environment()
-    bench = Processes(tmp_path)
-    bench.hands = ProcessFaults(bench, bench.wiring, points, "")
+    bench = Processes(tmp_path, stop, stop)
     log = tmp_path / "faults" / "faults.jsonl"
     try:
         for number in (0, 1):
-            bench.hands.arm(Arm(number=number, fault=stop, process=f"learner-{number}"))
+            bench.hands.begin(Begin(number=number, fault=stop, groups=((f"learner-{number}",),)))
         bench.hands.heal(0)
         assert [x.name for x in log.parent.glob("arm-*")] == ["arm-1"]
         with log.open("a") as file:
@@ -155,12 +148,11 @@ def test_reused_pid_gets_no_signal(tmp_path: Path) -> None:
     bench = Processes(tmp_path)
     try:
         # A pid that no process has. Pid 1 may be the parent of pytest, as in a container.
-        type(bench).parent_pid = property(lambda _: -1)  # type: ignore[method-assign, assignment]
+        bench.parent_pid = -1
         with pytest.raises(DilocoError, match="learner-1 is not running"):
             bench.inject(0, KILL)
         assert not bench.renewed("learner-1")
     finally:
-        type(bench).parent_pid = property(lambda _: os.getpid())  # type: ignore[method-assign, assignment]
         bench.close()
 
 
@@ -174,12 +166,12 @@ def test_further_stop_request_kills_the_draining_fleet(monkeypatch: pytest.Monke
             ended.set()
 
     monkeypatch.setattr(own_fleet, "_LOOK_S", 0.01)
-    fleet = object.__new__(OwnFleet)
+    fleet = object.__new__(ProcessInjector)
     fleet._thread = threading.Thread(target=ended.wait, args=(60.0,))
     fleet._supervisor = SimpleNamespace(request_stop=request_stop)
     fleet._journal = SimpleNamespace(record=lambda *_, **__: None)
-    fleet._disks, fleet._outcome = Disks(), None
-    fleet.resolved = SimpleNamespace(command=())
+    fleet._disks, fleet._outcome = Disks(), "drained"
+    fleet._resolved = SimpleNamespace(command=())
     fleet._thread.start()
     asked, answers = iter([1, 1, 1]), list[int]()
 
@@ -187,5 +179,6 @@ def test_further_stop_request_kills_the_draining_fleet(monkeypatch: pytest.Monke
         answers.append(next(asked, 2))
         return answers[-1]
 
-    fleet.drain(times_asked)
+    fleet._times_asked = times_asked
+    fleet.settle()
     assert requests == [1, 2], "one stop to drain, and another only after the second request"

@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor, wait
 import pytest
 
 from decoupled_diloco.errors import UsageError
-from diloco_fleet.chaos.process import faults
+from diloco_fleet.chaos.process import disks
 from diloco_fleet.chaos.scenario import Fault, FaultKind
 from synchronizer_server.node.restore import complete_snapshots
 
@@ -18,7 +18,7 @@ def test_damage_flips_one_bit_and_spares_a_snapshot_that_links_to_the_file(tmp_p
     (file := tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
     file.write_bytes(bytes(9))
     os.link(file, link := tmp_path / "link")
-    faults.damage(tmp_path)
+    disks.damage(tmp_path)
     assert sorted(file.read_bytes()) == [0] * 8 + [1]
     assert link.read_bytes() == bytes(9)
 
@@ -29,11 +29,11 @@ def test_only_a_process_with_a_store_can_be_damaged():
 
 
 def test_a_listing_of_the_snapshots_waits_until_the_hang_ends(tmp_path):
-    faults.hang(tmp_path)
+    disks.hang(tmp_path)
     with ThreadPoolExecutor(1) as pool:
         listing = pool.submit(complete_snapshots, tmp_path)
         is_waiting = not wait([listing], 0.2).done
-        faults.end_hang(tmp_path)
+        disks.end_hang(tmp_path)
     assert is_waiting
     assert listing.result() == []
     assert not list(tmp_path.iterdir())
