@@ -2,7 +2,6 @@
 
 import importlib
 from collections.abc import Mapping, Sequence
-from types import MappingProxyType
 from typing import Final
 
 import click
@@ -48,9 +47,7 @@ _SECTIONS: Final[Mapping[str, Mapping[str, str]]] = {
     },
 }
 
-COMMANDS: Final[Mapping[str, str]] = MappingProxyType(
-    {name: summary for section in _SECTIONS.values() for name, summary in section.items()}
-)
+COMMANDS: Final = {name: text for section in _SECTIONS.values() for name, text in section.items()}
 """Summary of each command, by name. ``commands/NAME.py`` defines the command as ``command``."""
 
 

@@ -228,9 +228,9 @@ def read_fleet(path: Path) -> FleetFile:
     )
 
 
-def new_run_id(now: datetime, randomness: random.Random) -> str:
+def new_run_id() -> str:
     """Returns an id that sorts by date and is easy to pronounce, as in ``20260131-0930-amber``."""
-    return f"{now:%Y%m%d-%H%M}-{randomness.choice(_WORDS)}"
+    return f"{datetime.now():%Y%m%d-%H%M}-{random.Random().choice(_WORDS)}"
 
 
 @contextmanager
@@ -248,7 +248,7 @@ def hold_run(files: RunFiles) -> Iterator[None]:
         give_up = time.monotonic() + _LOCK_WAIT_S
         while not _try_lock(descriptor, fcntl.LOCK_EX):
             if time.monotonic() > give_up:
-                raise _occupied(files)
+                raise occupied_error(files)
             time.sleep(0.05)
         yield
     finally:
@@ -267,17 +267,8 @@ def is_running(files: RunFiles) -> bool:
         os.close(descriptor)
 
 
-def refuse_running(files: RunFiles) -> None:
-    """Refuses a run directory in which a fleet is running.
-
-    Raises:
-        UsageError: CONFIG_CONFLICT.
-    """
-    if is_running(files):
-        raise _occupied(files)
-
-
-def _occupied(files: RunFiles) -> UsageError:
+def occupied_error(files: RunFiles) -> UsageError:
+    """Returns the error for a run directory in which a fleet is running."""
     return UsageError(
         Reason.CONFIG_CONFLICT,
         f"a fleet is running in {files.root}; stop it first, or choose another --name",

@@ -2,6 +2,7 @@
 
 import errno
 import hashlib
+import signal
 import socket
 import sys
 import time
@@ -42,6 +43,11 @@ class Interruption:
 
     why: str = ""
     times: int = 0
+
+    def on_signal(self, number: signal.Signals) -> None:
+        """Counts a signal as a request."""
+        self.why = number.name
+        self.times += 1
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

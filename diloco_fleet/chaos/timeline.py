@@ -89,12 +89,8 @@ def _draw_faults(axes: Axes, injected: Sequence[Record], result: Result) -> None
         healed_s = end_s if record.healed_s is None else record.healed_s
         as_before_s = end_s if record.recovered_s is None else record.recovered_s
         shown_s = max(healed_s - began_s, 0.002 * end_s)
-        axes.broken_barh([(began_s, shown_s)], (row - 0.35, 0.7), color="tab:red")
-        axes.broken_barh(
-            [(began_s + shown_s, max(as_before_s - began_s - shown_s, 0.0))],
-            (row - 0.35, 0.7),
-            color="gold",
-        )
+        bars = [(began_s, shown_s), (began_s + shown_s, max(as_before_s - began_s - shown_s, 0.0))]
+        axes.broken_barh(bars, (row - 0.35, 0.7), color=["tab:red", "gold"])
     _label_rows(
         axes, "faults", [f"{x.fault.fault} {', '.join(sorted(x.affected))}" for x in injected]
     )

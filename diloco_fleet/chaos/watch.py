@@ -6,14 +6,16 @@ Each synchronizer has its own thread, so a frozen one does not delay polling the
 import threading
 import time
 from collections.abc import Callable, Mapping
-from contextlib import closing, suppress
+from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
+from functools import partial
 from typing import Final
 
 import grpc
 
 from decoupled_diloco.errors import DilocoError
 from decoupled_diloco.security.credentials import PLAINTEXT, Security
+from decoupled_diloco.threads import run_beside
 from decoupled_diloco.v1 import types_pb2
 from diloco_fleet.admin.status import Seen, StatusClient, find_leader
 from diloco_fleet.chaos.record import STALE_S
@@ -21,8 +23,6 @@ from diloco_fleet.chaos.sample import LearnerSeen, Sample
 
 LOOK_S: Final = 0.25
 """Time between two polls."""
-
-_END_S: Final = 10.0
 
 
 class Watch:
@@ -32,26 +32,17 @@ class Watch:
         self._addresses = addresses
         self._security = security
         self._answers: dict[str, tuple[float, Seen]] = {}
-        self._stop = threading.Event()
-        self._clients = {
-            name: StatusClient(address, security) for name, address in addresses.items()
-        }
-        self._threads = [
-            threading.Thread(target=self._look, args=item, name=f"watch-{item[0]}", daemon=True)
-            for item in self._clients.items()
-        ]
+        self._stack = ExitStack()
 
     def __enter__(self) -> Watch:
-        for thread in self._threads:
-            thread.start()
+        for name, address in self._addresses.items():
+            client = StatusClient(address, self._security)
+            self._stack.enter_context(run_beside(partial(self._look, name, client), name))
+            self._stack.callback(client.close)  # It ends a call in flight before the join.
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._stop.set()
-        for client in self._clients.values():
-            client.close()
-        for thread in self._threads:
-            thread.join(_END_S)
+        self._stack.close()
 
     def answers(self) -> dict[str, Seen]:
         """Returns each synchronizer's latest answer, omitting stale ones."""
@@ -67,8 +58,8 @@ class Watch:
             return question(client.run().settings)
         return None
 
-    def _look(self, name: str, client: StatusClient) -> None:
-        while not self._stop.wait(LOOK_S):
+    def _look(self, name: str, client: StatusClient, stop: threading.Event) -> None:
+        while not stop.wait(LOOK_S):
             # A closed channel raises ValueError or cancels the call when the watch ends.
             with suppress(DilocoError, ValueError, grpc.FutureCancelledError):
                 [seen] = client.look()

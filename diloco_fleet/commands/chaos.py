@@ -1,10 +1,9 @@
 """``diloco chaos``: injects faults into a fleet, checks invariants and gives a verdict."""
 
 import os
-import signal
 import sys
-from collections.abc import Iterable, Iterator
-from contextlib import ExitStack, closing, contextmanager, suppress
+from collections.abc import Iterable
+from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass, field
 from datetime import datetime
 from functools import partial
@@ -24,12 +23,13 @@ from diloco_fleet.admin.kubernetes.hub import copy_operator
 from diloco_fleet.admin.target import or_operator, security_of, security_options
 from diloco_fleet.chaos.injector import Injector, refuse_impossible
 from diloco_fleet.chaos.result import RESULT_NAME, summary_lines, write_result
-from diloco_fleet.chaos.runner import Interruption, Runtime, lock_fleet, run_scenario
+from diloco_fleet.chaos.runner import Runtime, lock_fleet, run_scenario
 from diloco_fleet.chaos.scenario import Scenario
 from diloco_fleet.chaos.scenario_file import ON_FILES, SHIPPED, load_scenario
 from diloco_fleet.chaos.schedule import draw_schedule
 from diloco_fleet.chaos.targets import missing_role
 from diloco_fleet.local.command_argument import TakesCommand
+from diloco_fleet.local.signals import on_stop_signals
 from diloco_fleet.run_files import RUNS_FOLDER, RunFiles
 
 EXIT_NOT_PASSED: Final = 1
@@ -158,7 +158,8 @@ def run_command(
     )
     with ExitStack() as stack:
         experiments.lock_fleet(stack, namespace, context or ("",))
-        stack.enter_context(_interruptible(experiments.runtime.interruption))
+        # A signal only requests the stop, so that faults are still undone.
+        stack.enter_context(on_stop_signals(experiments.runtime.interruption.on_signal, forced=()))
         if scenarios == (_ALL,) and not experiments.starts_fleet:
             loaded = experiments.applicable(loaded)
         return experiments.run_all(loaded)
@@ -353,22 +354,3 @@ def _echo(line: str) -> None:
     # A closed terminal or pipe must not abort a scenario.
     with suppress(OSError):
         click.echo(line)
-
-
-@contextmanager
-def _interruptible(interruption: Interruption) -> Iterator[None]:
-    """Turns SIGINT, SIGTERM and SIGHUP into a stop request, so that faults are still undone."""
-
-    def stop(number: int, _: object) -> None:
-        interruption.why = signal.Signals(number).name
-        interruption.times += 1
-
-    numbers = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
-    # Ignored signals stay ignored, as nohup expects.
-    heeded = [number for number in numbers if signal.getsignal(number) is not signal.SIG_IGN]
-    before = {number: signal.signal(number, stop) for number in heeded}
-    try:
-        yield
-    finally:
-        for number, handler in before.items():
-            signal.signal(number, handler)

@@ -30,6 +30,7 @@ from decoupled_diloco.telemetry.logs import configure_logging
 from diloco_fleet.local.command_argument import TakesCommand
 from diloco_fleet.local.process import STABLE_S, RestartPolicy
 from diloco_fleet.local.process_tree import KILL_TREE, reaper_command
+from diloco_fleet.local.signals import on_stop_signals
 from learner_client.config.settings import LearnerSettings
 from learner_client.launcher.attempt import Attempt
 from learner_client.launcher.environment import setting_variables
@@ -84,7 +85,9 @@ def command(code: str | None, command: tuple[str, ...], **flags: object) -> int:
     configure_logging(log_format="text", process="join")
     logger.info("joining as %s, with its files in %s", chosen["learner_id"], settings.run_dir)
     variables = {**os.environ, **setting_variables(chosen)}
-    return _Restarts(variables, chosen["journal"], is_island=is_island).run()
+    restarts = _Restarts(variables, chosen["journal"], is_island=is_island)
+    with on_stop_signals(restarts.on_signal):
+        return restarts.run()
 
 
 def _hide(code: str) -> NoReturn:
@@ -129,10 +132,6 @@ class _Restarts:
 
     def run(self) -> int:
         """Returns the exit code. Raises UsageError if the command never joins."""
-        for number in (signal.SIGTERM, signal.SIGINT):
-            signal.signal(number, self._on_signal)
-        if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN:  # nohup
-            signal.signal(signal.SIGHUP, self._on_signal)
         num_short_runs = 0
         failures: list[tuple[int, int]] = []
         while True:
@@ -179,7 +178,7 @@ class _Restarts:
             self._process.terminate()
         return self._process.wait()
 
-    def _on_signal(self, number: int, _frame: object) -> None:
+    def on_signal(self, number: signal.Signals) -> None:
         is_impatient = self._stopped.is_set() and number == signal.SIGINT
         self._stopped.set()
         if self._process is not None:

@@ -1,7 +1,5 @@
 """``diloco plan``: compares ways to run a fleet, and sizes its hub, ranks and relays."""
 
-from __future__ import annotations
-
 import json
 import math
 import os
@@ -37,13 +35,13 @@ from diloco_fleet.planning.model import CODEC_BITS, COUNT, RATE, FleetModel
 from diloco_fleet.planning.options import fleet_options, load_fleet
 from diloco_fleet.planning.planner import (
     Option,
+    Survey,
     best_of_each,
     chosen_settings,
     explain_choice,
     learner_settings,
     passed_over,
     recommend,
-    survey,
     tokens_per_second,
 )
 from diloco_fleet.planning.ranks import (
@@ -188,14 +186,13 @@ def command(
     hosts = load_settings(Hosts, flags=flags, environ={}).value
     # A pod's limit includes the margin, and must stay within --shard-memory.
     usable = replace(hub, shard_memory=hub.shard_memory / MARGIN) if values_file else hub
-    tried = survey(
-        model, run, hosts=hosts, hub=usable, num_sites=sites, learners=sorted(set(learners)),
-        quorums=quorums, intervals=intervals, codecs=codecs, exhaustive=show_all or as_json,
-        given=given_in(loaded),
-    )  # fmt: skip
+    counts = sorted(set(learners))
+    survey = Survey(
+        model, run, hosts, usable, sites, counts, quorums, intervals, codecs, given_in(loaded)
+    )
     options = []
     with Console(stderr=True).status("simulating") as status:
-        for option in tried:
+        for option in survey.options(exhaustive=show_all or as_json):
             status.update(f"simulating M = {option.num_learners}")
             options.append(option)
     if not options:
@@ -379,20 +376,14 @@ def _check_values_file(path: Path, model: FleetModel, flags: Mapping[str, object
     raise UsageError(Reason.CONFIG_CONFLICT, why)
 
 
-def _check_fits(best: Option | None, sizing: Sizing) -> None:
-    if sizing.shortages():
-        needed = max(sizing.shards_needed.values())
-        why = f"the hub needs {needed} shards; give more --shards, larger ones, or a higher -H"
-    elif best is None:
-        why = "no option is recommended; try a faster --link, a higher -H or more --ranks"
-    else:
-        return
-    raise UsageError(Reason.CONFIG_CONFLICT, f"no values were written, because {why}")
-
-
 def _write_values(path: Path, plan: _Plan, sites: int | None) -> None:
     model, run, hub, hosts, _, best, sized, sizing, site, _ = plan
-    _check_fits(best, sizing)
+    if sizing.shortages() or best is None:
+        why = "no option is recommended; try a faster --link, a higher -H or more --ranks"
+        if sizing.shortages():
+            needed = max(sizing.shards_needed.values())
+            why = f"the hub needs {needed} shards; give more --shards, larger ones, or a higher -H"
+        raise UsageError(Reason.CONFIG_CONFLICT, f"no values were written, because {why}")
     values = chart_values(
         model,
         plan.chosen,

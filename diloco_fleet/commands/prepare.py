@@ -12,8 +12,7 @@ from decoupled_diloco.recipes import OF_STORES
 from decoupled_diloco.settings import RunSettings
 from diloco_fleet.admin.compose_settings import check_compose_variables
 from diloco_fleet.local.command_argument import TakesFiles
-from diloco_fleet.local.corpus_options import corpus_options
-from diloco_fleet.local.prepare import with_corpus, with_known_hash, write_run
+from diloco_fleet.local.prepare import corpus_options, with_corpus, with_known_hash, write_run
 from diloco_fleet.local.settings import resolve
 from diloco_fleet.local.standby import write_key
 from diloco_fleet.report.completion import describe_completion, is_complete

@@ -1,13 +1,11 @@
 """``diloco run``: starts and supervises a fleet on this machine, then writes its report."""
 
 import os
-import random
 import shlex
 import signal
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
-from datetime import datetime
 from functools import partial
 from pathlib import Path
 from typing import Any, cast
@@ -26,7 +24,6 @@ from decoupled_diloco.recipes import recipe_of_branch
 from decoupled_diloco.security.credentials import PLAINTEXT
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.telemetry.logs import LOG_FORMATS
-from decoupled_diloco.telemetry.records import Round
 from decoupled_diloco.values.endings import LOOP_ADVICE, RunProgress
 from decoupled_diloco.values.urls import Url, path_or_url
 from diloco_fleet.admin.operator_client import FinalSnapshot
@@ -34,15 +31,14 @@ from diloco_fleet.admin.status import StatusPoller
 from diloco_fleet.admin.target import Target
 from diloco_fleet.commands.importing import importing
 from diloco_fleet.local.command_argument import TakesCommand, TakesFiles
-from diloco_fleet.local.corpus_options import refuse_on_resume
 from diloco_fleet.local.final_model import name_final_model
-from diloco_fleet.local.journal import FleetJournal
 from diloco_fleet.local.output import lossy_output
 from diloco_fleet.local.plan import Plan, check_machine, make_plan
 from diloco_fleet.local.prepare import (
     check_stores,
     existing_run,
     new_run,
+    refuse_on_resume,
     with_corpus,
     write_run,
     write_settled,
@@ -54,7 +50,7 @@ from diloco_fleet.local.restore import (
     resolve_branch,
     resume_from,
     snapshots_in,
-    without_foreign_snapshots,
+    source_of_new_run,
 )
 from diloco_fleet.local.settings import (
     SECTIONS,
@@ -64,14 +60,9 @@ from diloco_fleet.local.settings import (
     resolve_resumed,
     stored_fleet,
 )
+from diloco_fleet.local.signals import on_stop_signals
 from diloco_fleet.local.standby import write_standby
-from diloco_fleet.local.supervisor import (
-    ENDED_EARLY,
-    Bounds,
-    RunOutcome,
-    Supervisor,
-    describe_log_tail,
-)
+from diloco_fleet.local.supervisor import ENDED_EARLY, Bounds, FleetJournal, RunOutcome, Supervisor
 from diloco_fleet.local.user_command import describe_command, directory_on_resume
 from diloco_fleet.report.completion import describe_completion, is_complete
 from diloco_fleet.report.records import last_outcome, last_round
@@ -83,8 +74,9 @@ from diloco_fleet.run_files import (
     RunFiles,
     folder_of,
     hold_run,
+    is_running,
     new_run_id,
-    refuse_running,
+    occupied_error,
 )
 from diloco_fleet.view.live import pages_line
 from diloco_fleet.view.screen import Director, Screen, describe_layout, open_screen
@@ -231,10 +223,13 @@ def command(
     with prepared as (files, settings):
         given = settings
         if snapshot is not None and not resume and source is None:
-            given, source = _source_of_new_run(settings)
+            given, source = source_of_new_run(settings)
         if resume and snapshot is None and has_ended(files, given):
             return _nothing_to_resume(files, given)
-        _check_surroundings(given, insecure=insecure)
+        with importing():  # Torch counts the GPUs.
+            check_machine(given, os.environ)
+        if redis := given.fleet.value.redis:
+            require_secure_redis(redis, insecure=insecure)
         resolved = with_corpus(files, given)
         if resume:
             check_stores(files, resolved)
@@ -245,24 +240,6 @@ def command(
         if plan.redis is not None:
             write_standby(files, plan.redis)
     return _run(files, resolved, plan, is_branch=source is not None)
-
-
-def _check_surroundings(given: Resolved, *, insecure: bool) -> None:
-    with importing():  # Torch counts the GPUs.
-        check_machine(given, os.environ)
-    if redis := given.fleet.value.redis:
-        require_secure_redis(redis, insecure=insecure)
-
-
-def _source_of_new_run(given: Resolved) -> tuple[Resolved, Path | Url | None]:
-    """Handles ``--snapshot`` in a new directory, which begins a branch if the name is new too."""
-    if given.fleet.value.snapshots is None:
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
-            "--snapshot requires --resume or --branch-from; if the run directory is lost, give the "
-            "run's --name and --snapshots instead",
-        )
-    return without_foreign_snapshots(given)
 
 
 def _restore(
@@ -294,7 +271,7 @@ def _begin(
     snapshot: str | None,
 ) -> Iterator[tuple[RunFiles, Resolved]]:
     """Resolves the settings and creates the run directory; undone if the body fails."""
-    run_id = new_run_id(datetime.now(), random.Random())
+    run_id = new_run_id()
     if isinstance(parent, Path) and presence.is_file(RunFiles(parent).config):
         _keep_command(RunFiles(parent), flags)
         resolved = resolve_branch(flags, config, RunFiles(parent), run_id)
@@ -321,7 +298,8 @@ def _resume(
         )
     refuse_on_resume(flags)
     root = run_dir or (Path(str(name)) if os.sep in str(name) else RUNS_FOLDER / str(name))
-    refuse_running(RunFiles(root))
+    if is_running(RunFiles(root)):
+        raise occupied_error(RunFiles(root))
     files = existing_run(root)
     _keep_command(files, flags)
     yield files, resolve_resumed(flags, os.environ, config, files.config)
@@ -355,7 +333,7 @@ def _run(files: RunFiles, resolved: Resolved, plan: Plan, *, is_branch: bool) ->
         if newest is not None and resolved.command and outcome.exit_code == EXIT_OK:
             for line in name_final_model(files, newest):
                 screen.show(line)
-    for line in describe_log_tail(outcome):
+    for line in outcome.describe_log_tail():
         screen.show(line)
     if outcome.error is not None:
         raise outcome.error
@@ -372,7 +350,11 @@ def _run(files: RunFiles, resolved: Resolved, plan: Plan, *, is_branch: bool) ->
             f"untrained; {LOOP_ADVICE}",
         )
     if outcome.name == ENDED_EARLY and newest is not None:
-        _explain_early_end(resolved, newest, screen)
+        progress = _progress(resolved.run.value, newest.global_step, newest.run_tokens)
+        message = progress.describe_early_end("the commands")
+        if resolved.fleet.value.fail_if_ended_early and progress.is_early:
+            raise DilocoError(Reason.ENDED_EARLY, message)
+        screen.show(message)
     return outcome.exit_code
 
 
@@ -380,6 +362,15 @@ def _make_supervisor(
     resolved: Resolved, plan: Plan, poller: StatusPoller, journal: FleetJournal
 ) -> Supervisor:
     fleet = resolved.fleet.value
+    run = resolved.run.value
+
+    def gives_up(num_learners: int) -> bool:
+        """Whether the run must fail because the learners that remain would never be a quorum."""
+        status = poller.snapshot().status
+        if not fleet.fail_if_ended_early or status is None or num_learners >= status.quorum:
+            return False
+        return _progress(run, status.global_step, status.num_tokens).is_early
+
     return Supervisor(
         plan,
         leader=lambda: plan.synchronizer_at(poller.snapshot().leader),
@@ -390,36 +381,16 @@ def _make_supervisor(
         ),
         bounds=Bounds(drain_s=fleet.time_to_kill_s, finish_s=fleet.finish_s),
         journal=journal,
-        is_complete=lambda: is_complete(plan.files, resolved.run.value),
-        gives_up=lambda num_learners: _gives_up(resolved, poller, num_learners),
-        ends_with_commands=bool(resolved.command) and not resolved.run.value.has_end,
+        is_complete=lambda: is_complete(plan.files, run),
+        gives_up=gives_up,
+        ends_with_commands=bool(resolved.command) and not run.has_end,
         after_training=FinalSnapshot(plan.address, journal.warn).poll,
         on_failure=partial(report_failure, plan.address, PLAINTEXT),
     )
 
 
-def _gives_up(resolved: Resolved, poller: StatusPoller, num_learners: int) -> bool:
-    """Whether the run must fail because the remaining learners would wait for a quorum forever."""
-    status = poller.snapshot().status
-    return (
-        resolved.fleet.value.fail_if_ended_early
-        and status is not None
-        and num_learners < status.quorum
-        and _progress(resolved.run.value, status.global_step, status.num_tokens).is_early
-    )
-
-
 def _progress(run: RunSettings, global_step: int, num_tokens: int) -> RunProgress:
     return RunProgress(global_step, run.total_global_steps, num_tokens, run.total_tokens)
-
-
-def _explain_early_end(resolved: Resolved, newest: Round, screen: Screen) -> None:
-    """Reports how far a run got whose commands exited early, or raises ``ENDED_EARLY``."""
-    progress = _progress(resolved.run.value, newest.global_step, newest.run_tokens)
-    message = progress.describe_early_end("the commands")
-    if resolved.fleet.value.fail_if_ended_early and progress.is_early:
-        raise DilocoError(Reason.ENDED_EARLY, message)
-    screen.show(message)
 
 
 def _supervise(resolved: Resolved, plan: Plan, screen: Screen, journal: FleetJournal) -> RunOutcome:
@@ -451,7 +422,7 @@ def _supervise(resolved: Resolved, plan: Plan, screen: Screen, journal: FleetJou
             _complete_config(files, resolved, screen)
         director.show(snapshot, screen)
 
-    with _stop_signals(supervisor.request_stop, supervisor.request_drain), poller, screen:
+    with on_stop_signals(supervisor.request_stop), poller, screen:
         outcome = supervisor.run(tick)
     if not has_round:  # A short run can end between two polls.
         _complete_config(files, resolved, screen)
@@ -497,19 +468,6 @@ def _nothing_to_resume(files: RunFiles, given: Resolved) -> int:
     return EXIT_OK
 
 
-@contextmanager
-def _stop_signals(stop: Callable[[], None], hang_up: Callable[[], None]) -> Iterator[None]:
-    """Calls ``stop`` on SIGINT and SIGTERM, and ``hang_up`` on SIGHUP, except under nohup."""
-    before = {x: signal.signal(x, lambda *_: stop()) for x in (signal.SIGINT, signal.SIGTERM)}
-    if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:
-        before[signal.SIGHUP] = signal.signal(signal.SIGHUP, lambda *_: hang_up())
-    try:
-        yield
-    finally:
-        for number, handler in before.items():
-            signal.signal(number, handler)
-
-
 def finish(files: RunFiles, screen: Screen, outcome: str) -> None:
     """Writes the report and shows its summary. A failure is shown, not raised.
 
@@ -517,7 +475,7 @@ def finish(files: RunFiles, screen: Screen, outcome: str) -> None:
     """
     screen.show("writing the report")
     try:
-        with _stop_signals(_interrupt, _interrupt):
+        with on_stop_signals(lambda number: signal.default_int_handler(number, None)):
             report = make_report(files)
     except DilocoError as error:
         screen.show(f"{_describe_unfinished(files)}: {error.message}")
@@ -540,7 +498,3 @@ def _describe_unfinished(files: RunFiles) -> str:
     return (
         "the report may be old or lack its plots" if os.path.isfile(files.report) else "no report"
     )
-
-
-def _interrupt() -> None:
-    raise KeyboardInterrupt

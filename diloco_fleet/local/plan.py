@@ -1,15 +1,14 @@
 """Plans the command, environment, ports and devices of every process of ``diloco run``."""
 
-import dataclasses
 import os
 import random
 import socket
 import sys
 from collections import deque
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack, suppress
-from dataclasses import dataclass, field
-from itertools import islice
+from dataclasses import dataclass, field, replace
+from itertools import islice, starmap
 from typing import Final
 
 from decoupled_diloco import presence
@@ -86,7 +85,7 @@ class Plan:
 
     def with_clients(self, change: Callable[[ProcessSpec], ProcessSpec]) -> Plan:
         """Returns the plan with a change to each process that connects to a synchronizer."""
-        return dataclasses.replace(
+        return replace(
             self,
             synchronizers=tuple(map(change, self.synchronizers)),
             relays=tuple(map(change, self.relays)),
@@ -96,49 +95,88 @@ class Plan:
         )
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
 class _Planner:
-    """Builds the command and environment of each process.
+    """Chooses the ports, and builds the command and environment of each process."""
 
-    Attributes:
-        environment: environment of every process.
-        faults: fault-point script for tests; empty if there is none.
-    """
-
-    resolved: Resolved
-    files: RunFiles
-    environment: Mapping[str, str]
-    faults: str
-    log_format: str
-
-    @property
-    def snapshots(self) -> str:
-        return str(self.resolved.fleet.value.snapshots or self.files.snapshots)
-
-    @property
-    def merge_threads(self) -> int:
-        """The threads of each synchronizer and shard, which leave the learners their cores."""
-        run = self.resolved.run.value
-        fleet = self.resolved.fleet.value
+    def __init__(
+        self,
+        resolved: Resolved,
+        files: RunFiles,
+        environ: Mapping[str, str],
+        log_format: str,
+        *,
+        insecure: bool,
+    ) -> None:
+        self._resolved = resolved
+        self._run = run = resolved.run.value
+        self._fleet = fleet = resolved.fleet.value
+        self._files = files
+        self._environ = environ
+        self._log_format = log_format
+        self._snapshots = str(fleet.snapshots or files.snapshots)
         num_processes = run.num_learners * (num_ranks(fleet.command) or 1)
+        self._shared = child_environment(environ, num_learners=num_processes, insecure=insecure)
+        # The threads of each synchronizer and shard leave the learners their cores.
         share = threads_for(0, run) // (num_processes + 1) // fleet.shards
-        return fleet.merge_threads or max(share, 1)
+        self._threads = str(fleet.merge_threads or max(share, 1))
 
-    def process(self, name: str, command: Sequence[str], **variables: str) -> ProcessSpec:
-        faults = {FAULTS: for_process(self.faults, name)} if self.faults else {}
+    def plan(self) -> Plan:
+        fleet = self._fleet
+        replicas = range(2 if fleet.standby else 1)
+        num_shards = fleet.shards if fleet.shards > 1 else 0
+        num_ports = (2 + num_shards) * len(replicas) + fleet.sites
+        num_ports += self._run.num_learners if fleet.command else 0
+        *ports, redis_port = free_ports(fleet.port, *[0] * num_ports)
+        unused = iter(ports)
+
+        def take(count: int) -> tuple[str, ...]:
+            return tuple(f"{_HOST}:{port}" for port in islice(unused, count))
+
+        addresses = take(len(replicas))
+        self._address = ",".join(addresses)
+        pages = take(len(replicas))
+        shards = [take(num_shards) for _ in replicas]
+        relays = tuple(starmap(self._relay, enumerate(take(fleet.sites))))
+        redis = None
+        if fleet.standby:
+            redis = plan_redis(fleet.redis, self._files, redis_port, self._shared)
+        url = redis.url if redis else fleet.redis
+        hub = tuple(self._synchronizer(i, addresses, pages[i], shards[i], url) for i in replicas)
+        return Plan(
+            files=self._files,
+            run_id=self._run.run_id,
+            addresses=addresses,
+            synchronizers=hub,
+            evaluator=None if fleet.command else self._evaluator(),
+            evaluate_command=self._evaluate_command(),
+            learners=tuple(self._commands(list(unused)) if fleet.command else self._trainers()),
+            shards={hub[i].name: self._shards(i, shards[i]) for i in replicas},
+            relays=relays,
+            redis=redis,
+            pages=tuple(f"http://{page}/" for page in pages),
+        )
+
+    def _process(self, name: str, command: Sequence[str], **variables: str) -> ProcessSpec:
+        if faults := self._environ.get(FAULTS):
+            variables[FAULTS] = for_process(faults, name)
         return ProcessSpec(
             name=name,
             command=tuple(command),
-            log=self.files.log_of(name),
-            environment={**self.environment, **variables, **faults},
+            log=self._files.log_of(name),
+            environment=self._shared | variables,
         )
 
-    def spec(self, name: str, module: str, *arguments: str, **variables: str) -> ProcessSpec:
-        command = (sys.executable, "-m", module, *arguments, "--log-format", self.log_format)
-        spec = self.process(name, command, **variables)
-        return dataclasses.replace(spec, finishes=module == _TRAINER)
+    def _program(self, name: str, module: str, *arguments: str, **variables: str) -> ProcessSpec:
+        command = (sys.executable, "-m", module, *arguments, "--log-format", self._log_format)
+        return replace(self._process(name, command, **variables), finishes=module == _TRAINER)
 
-    def synchronizer(
+    def _script(self, name: str, command: Sequence[str], **variables: str) -> ProcessSpec:
+        directory = self._fleet.directory
+        variables |= rank_variables(self._environ) | {"PWD": str(directory)}
+        spec = self._process(name, command, **variables)
+        return replace(spec, directory=directory, is_user_command=True)
+
+    def _synchronizer(
         self,
         index: int,
         addresses: Sequence[str],
@@ -147,162 +185,133 @@ class _Planner:
         redis: str | None,
     ) -> ProcessSpec:
         """The only synchronizer, or one of the peers at ``addresses``, which share a Redis."""
+        files = self._files
         address = addresses[index]
         peers = ",".join(other for other in addresses if other != address)
         name = f"{SYNCHRONIZER}-{index}" if peers else SYNCHRONIZER
-        more = [] if self.resolved.command else ["--trainer-json-file", str(self.files.trainer)]
+        more = [] if self._fleet.command else ["--trainer-json-file", str(files.trainer)]
         if peers:
-            more += ["--peers", peers, "--advertise", address, "--key-file", str(self.files.key)]
+            more += ["--peers", peers, "--advertise", address, "--key-file", str(files.key)]
         if shards:
             more += ["--shard-addresses", ",".join(shards)]
-        return self.spec(
+        return self._program(
             name,
             _SERVER,
             *("serve", "--address", address, "--http-address", page),
-            *("--store", str(self.files.store_of(index))),
-            *("--snapshots", self.snapshots),
-            *("--tape", self.resolved.fleet.value.tape),
-            *("--threads", str(self.merge_threads)),
-            *("--journal", str(self.files.metrics_of(name))),
+            *("--store", str(files.store_of(index))),
+            *("--snapshots", self._snapshots),
+            *("--tape", self._fleet.tape),
+            *("--threads", self._threads),
+            *("--journal", str(files.metrics_of(name))),
             *more,
-            *run_flags(self.resolved.run.value, self.resolved.left_open),
+            *run_flags(self._run, self._resolved.left_open),
             # A flag would expose the Redis password to every user of the machine.
             **({f"{ENV_PREFIX}REDIS": redis} if redis else {}),
         )
 
-    def shards(self, replica: int, addresses: Sequence[str]) -> tuple[ProcessSpec, ...]:
+    def _shards(self, replica: int, addresses: Sequence[str]) -> tuple[ProcessSpec, ...]:
         return tuple(
-            self.spec(
+            self._program(
                 shard_name(replica, index),
                 _SERVER,
                 *("shard", "--address", address),
-                *("--store", str(self.files.shard_store_of(replica, index))),
-                *("--threads", str(self.merge_threads)),
+                *("--store", str(self._files.shard_store_of(replica, index))),
+                *("--threads", self._threads),
             )
             for index, address in enumerate(addresses)
         )
 
-    def relays(self, address: str, own_addresses: Sequence[str]) -> tuple[ProcessSpec, ...]:
-        return tuple(
-            self.spec(
-                relay_name(index),
-                _TOOLS,
-                *("relay", "--site", _site_name(index), "--synchronizer", address),
-                *("--address", own),
-            )
-            for index, own in enumerate(own_addresses)
-        )
+    def _relay(self, index: int, address: str) -> ProcessSpec:
+        flags = ("--site", f"site-{index}", "--synchronizer", self._address, "--address", address)
+        return self._program(relay_name(index), _TOOLS, "relay", *flags)
 
-    def learner_variables(self, index: int, address: str) -> dict[str, str]:
+    def _learner_variables(self, index: int) -> dict[str, str]:
         """The variables that connect any learner to the fleet, whatever its program."""
-        fleet = self.resolved.fleet.value
+        fleet = self._fleet
         values = {
             x.name: value
             for x in settings_of(PassedSettings)
             if (value := getattr(fleet, x.name)) != x.default
         }
         values |= {
-            "address": address,
-            "learner_id": _learner_name(index),
+            "address": self._address,
+            "learner_id": f"learner-{index}",
             "recover": fleet.recover,  # A script has another default.
-            "snapshots": self.snapshots,
+            "snapshots": self._snapshots,
             "step_timeout_s": fleet.step_timeout_s,
             "stop_timeout_s": fleet.time_to_save_s,
         }
         if fleet.recover == "params":
             values.pop("checkpoints", None)
         else:
-            values["checkpoints"] = fleet.checkpoints or self.files.checkpoints
+            values["checkpoints"] = fleet.checkpoints or self._files.checkpoints
             values["checkpoint_every_s"] = fleet.checkpoint_every_s
         if factor := fleet.slow_factors().get(index):
             values["slow"] = factor
         if fleet.sites:
-            values["site"] = _site_name(index * fleet.sites // self.resolved.run.value.num_learners)
+            values["site"] = f"site-{index * fleet.sites // self._run.num_learners}"
         return setting_variables(values)
 
-    def _trainers(self, address: str) -> tuple[ProcessSpec, ...]:
+    def _trainers(self) -> Iterator[ProcessSpec]:
         """The learners as processes of the shipped trainer."""
-        fleet = self.resolved.fleet.value
-        specs = []
-        devices = _devices(self.resolved)
-        for index, device in enumerate(devices):
-            name = _learner_name(index)
+        fleet = self._fleet
+        for index, device in enumerate(_devices(self._resolved)):
+            name = f"learner-{index}"
             # Address and id repeat the variables, so that `ps` distinguishes the learners.
-            arguments = ["train", "--address", address, "--learner-id", name]
-            arguments += ["--run-dir", str(self.files.root), "--device", device]
+            arguments = ["train", "--address", self._address, "--learner-id", name]
+            arguments += ["--run-dir", str(self._files.root), "--device", device]
             if fleet.data_cache_mb != FleetSettings().data_cache_mb:
                 arguments += [f"--data-cache-mb={fleet.data_cache_mb}"]
             arguments += [f"--tracker={kind}" for kind in fleet.tracker]
-            variables = self.learner_variables(index, address)
-            if len(devices) > 1 and (wandb_id := self.environment.get("WANDB_RUN_ID")):
+            variables = self._learner_variables(index)
+            if self._run.num_learners > 1 and (wandb_id := self._environ.get("WANDB_RUN_ID")):
                 # Learners with one id would replace each other's curves.
                 variables["WANDB_RUN_ID"] = f"{wandb_id}-{name}"
-            specs.append(self.spec(name, _TRAINER, *arguments, **variables))
-        return tuple(specs)
+            yield self._program(name, _TRAINER, *arguments, **variables)
 
-    def evaluator(self, address: str) -> ProcessSpec:
-        return self.spec(
-            EVALUATOR,
-            _TRAINER,
-            *("evaluate", "--address", address, "--run-dir", str(self.files.root)),
-            *("--every", str(self.resolved.fleet.value.evaluate_every)),
-            *("--device", _devices(self.resolved)[0]),
-        )
-
-    def evaluate_command(self, address: str, environ: Mapping[str, str]) -> ProcessSpec | None:
-        """The user's evaluation script, which sees all GPUs unless the fleet uses none."""
-        fleet = self.resolved.fleet.value
-        if not (command := split_command(fleet.evaluate_command)):
-            return None
-        variables = {
-            **inherited_variables(environ, 0),
-            **setting_variables({"address": address, "every": fleet.evaluate_every}),
-            TRAINED_VARIABLE: str(self.files.trained.absolute()),
-            **({"CUDA_VISIBLE_DEVICES": ""} if fleet.device == "cpu" else {}),
-            **rank_variables(environ),
-            "PWD": str(fleet.directory),
-        }
-        spec = self.process(EVALUATOR, command, **variables)
-        return dataclasses.replace(spec, directory=fleet.directory, has_descendants=True)
-
-    def learners(
-        self, address: str, environ: Mapping[str, str], ports: Sequence[int]
-    ) -> tuple[ProcessSpec, ...]:
-        """The shipped trainers, or copies of the user's command with a free port each."""
-        fleet = self.resolved.fleet.value
-        if not fleet.command:
-            return self._trainers(address)
-        specs = []
-        for index, gpus in enumerate(gpu_variables(fleet, len(ports), environ)):
-            name = _learner_name(index)
-            journal = self.files.metrics_of(name)
+    def _commands(self, ports: Sequence[int]) -> Iterator[ProcessSpec]:
+        """The learners as copies of the user's command, with a free port each."""
+        fleet = self._fleet
+        for index, gpus in enumerate(gpu_variables(fleet, len(ports), self._environ)):
+            name = f"learner-{index}"
+            journal = self._files.metrics_of(name)
             variables = {
-                **inherited_variables(environ, index),
-                **self.learner_variables(index, address),
-                **setting_variables({"run_id": self.resolved.run.value.run_id}),
+                **inherited_variables(self._environ, index),
+                **self._learner_variables(index),
+                **setting_variables({"run_id": self._run.run_id}),
                 **command_variables(
-                    environ,
+                    self._environ,
                     journal=journal,
                     integration=fleet.integration,
                     stop_timeout_s=fleet.time_to_save_s,
                 ),
                 **gpus,
-                **rank_variables(environ),
                 "MASTER_PORT": str(ports[index]),
-                "PWD": str(fleet.directory),
             }
             command = command_of_learner(fleet.command, ports[index], has_gpus=any(gpus.values()))
-            spec = self.process(name, command, **variables)
-            specs.append(dataclasses.replace(spec, directory=fleet.directory, journal=journal))
-        return tuple(specs)
+            yield replace(self._script(name, command, **variables), journal=journal)
 
+    def _evaluator(self) -> ProcessSpec:
+        return self._program(
+            EVALUATOR,
+            _TRAINER,
+            *("evaluate", "--address", self._address, "--run-dir", str(self._files.root)),
+            *("--every", str(self._fleet.evaluate_every)),
+            *("--device", _devices(self._resolved)[0]),
+        )
 
-def _learner_name(index: int) -> str:
-    return f"learner-{index}"
-
-
-def _site_name(index: int) -> str:
-    return f"site-{index}"
+    def _evaluate_command(self) -> ProcessSpec | None:
+        """The user's evaluation script, which sees all GPUs unless the fleet uses none."""
+        fleet = self._fleet
+        if not (command := split_command(fleet.evaluate_command)):
+            return None
+        variables = {
+            **inherited_variables(self._environ, 0),
+            **setting_variables({"address": self._address, "every": fleet.evaluate_every}),
+            TRAINED_VARIABLE: str(self._files.trained.absolute()),
+            **({"CUDA_VISIBLE_DEVICES": ""} if fleet.device == "cpu" else {}),
+        }
+        return self._script(EVALUATOR, command, **variables)
 
 
 def check_machine(resolved: Resolved, environ: Mapping[str, str]) -> None:
@@ -351,62 +360,15 @@ def make_plan(
         UsageError: PORT_IN_USE, DEVICE_UNAVAILABLE, CONFIG_INVALID for an invalid device or a
             missing Redis, CONFIG_CONFLICT for resuming without the run's standby.
     """
-    run = resolved.run.value
-    fleet = resolved.fleet.value
-    _check_size(run.num_learners)
-    _check_stores(files, standby=fleet.standby)
-    num_processes = run.num_learners * (num_ranks(fleet.command) or 1)
-    planner = _Planner(
-        resolved=resolved,
-        files=files,
-        environment=child_environment(environ, num_learners=num_processes, insecure=insecure),
-        faults=environ.get(FAULTS, ""),
-        log_format=log_format,
-    )
-    replicas = range(2 if fleet.standby else 1)
-    num_shards = fleet.shards if fleet.shards > 1 else 0
-    num_ports = (2 + num_shards) * len(replicas) + fleet.sites
-    num_ports += run.num_learners if resolved.command else 0
-    *ports, redis_port = free_ports(fleet.port, *[0] * num_ports)
-    unused = iter(ports)
-
-    def take(count: int) -> tuple[str, ...]:
-        return tuple(f"{_HOST}:{port}" for port in islice(unused, count))
-
-    addresses = take(len(replicas))
-    pages = take(len(replicas))
-    shards = [take(num_shards) for _ in replicas]
-    redis = None
-    if fleet.standby:
-        redis = plan_redis(fleet.redis, files, redis_port, planner.environment)
-    url = redis.url if redis else fleet.redis
-    synchronizers = [planner.synchronizer(i, addresses, pages[i], shards[i], url) for i in replicas]
-    address = ",".join(addresses)
-    relays = planner.relays(address, take(fleet.sites))
-    return Plan(
-        files=files,
-        run_id=run.run_id,
-        addresses=addresses,
-        synchronizers=tuple(synchronizers),
-        evaluator=None if resolved.command else planner.evaluator(address),
-        evaluate_command=planner.evaluate_command(address, environ),
-        learners=planner.learners(address, environ, list(unused)),
-        shards={synchronizers[i].name: planner.shards(i, shards[i]) for i in replicas},
-        relays=relays,
-        redis=redis,
-        pages=tuple(f"http://{page}/" for page in pages),
-    )
-
-
-def _check_stores(files: RunFiles, *, standby: bool) -> None:
-    second = files.store_of(1)
-    if not standby and presence.exists(second):
+    _check_size(resolved.run.value.num_learners)
+    if not resolved.fleet.value.standby and presence.exists(second := files.store_of(1)):
         raise UsageError(
             Reason.CONFIG_CONFLICT,
             f"standby is off, but this run had one whose store {second.name} may hold the newest "
             "rounds; resume it with --standby",
             path=second,
         )
+    return _Planner(resolved, files, environ, log_format, insecure=insecure).plan()
 
 
 def _check_size(num_learners: int) -> None:

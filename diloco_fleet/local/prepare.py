@@ -3,24 +3,55 @@
 import dataclasses
 import shutil
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Any, Final
 
 from rich import progress
 from rich.console import Console
 from rich.filesize import decimal
 
 from decoupled_diloco import presence
+from decoupled_diloco.config.fields import toml_value
+from decoupled_diloco.config.loading import as_written, click_options
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.files import make_private_folder, storage_errors, write_file
-from decoupled_diloco.text import printable
-from diloco_fleet.local.corpus_options import READING, as_prepared
-from diloco_fleet.local.settings import Resolved, begun_in
+from decoupled_diloco.text import printable, without_credentials
+from diloco_fleet.local.settings import FleetSettings, Resolved, begun_in, read_values, stored_fleet
 from diloco_fleet.run_files import RunFiles
+from learner_client.train.settings import TrainSettings
+
+if TYPE_CHECKING:
+    from learner_client.train.corpus import CorpusInfo
 
 _LINE_EVERY_S: Final = 10.0
+_OF_TRAINER: Final = ("model", "init_from", "tokenizer")
+READING: Final = (
+    *("data_weights", "held_out_data", "text_field"),
+    *("token_dtype", "max_bad_fraction", "corpus_format"),
+)
+"""The settings of ``[fleet]`` that say how the sources are read."""
+_OF_FLEET: Final = ("data", *READING)
+CORPUS_FLAGS: Final = (*_OF_TRAINER, *_OF_FLEET)
+"""The flags that decide what a run's data folder holds."""
+
+
+def corpus_options[CommandT: Callable[..., Any]](command: CommandT) -> CommandT:
+    """Adds an option for each of `CORPUS_FLAGS`."""
+    command = click_options(FleetSettings, include=_OF_FLEET)(command)
+    return click_options(TrainSettings, include=_OF_TRAINER)(command)
+
+
+def refuse_on_resume(flags: Mapping[str, object]) -> None:
+    """Raises UsageError (CONFIG_CONFLICT) for a flag that a resumed run would have to ignore."""
+    for name in CORPUS_FLAGS:
+        if flags[name] not in (None, ()):
+            raise UsageError(
+                Reason.CONFIG_CONFLICT,
+                f"{as_written(name, 'flag', '')} cannot be given with --resume: a run keeps its "
+                "corpus and its model; begin a new run",
+            )
 
 
 @contextmanager
@@ -83,7 +114,7 @@ def with_corpus(files: RunFiles, resolved: Resolved, *, is_only_copy: bool = Tru
     notes = []
     if presence.exists(files.data):
         info = open_corpus(files.data, trainer.corpus_hash).info
-        resolved = as_prepared(resolved, files.config, info)
+        resolved = _as_prepared(resolved, files.config, info)
         notes.append("the run keeps the corpus that it has")
     else:
         with reading_progress() as on_progress:
@@ -101,6 +132,52 @@ def with_corpus(files: RunFiles, resolved: Resolved, *, is_only_copy: bool = Tru
     notes += describe_sources(files.data, info)
     resolved = resolved.with_notes(*(f"data: {printable(note)}" for note in notes))
     return resolved.with_corpus(info.hash, info.num_samples(trainer.sequence_length))
+
+
+def _as_prepared(resolved: Resolved, stored: Path, info: CorpusInfo) -> Resolved:
+    """Returns the settings with the values under which the run's corpus was written.
+
+    A variable or a file that differs gets a warning, because containers repeat them at each start.
+
+    Args:
+        resolved: the settings that are given now.
+        stored: the run's config.toml, which an interrupted preparation has not written.
+        info: the corpus that the run keeps.
+
+    Raises:
+        UsageError: CONFIG_CONFLICT for a flag that differs.
+    """
+    used: dict[tuple[str, str], object] = {}
+    sources = tuple(map(without_credentials, resolved.fleet.value.data))
+    if presence.is_file(stored):
+        fleet = stored_fleet(stored)
+        used = {("fleet", name): getattr(fleet, name) for name in _OF_FLEET}
+        trainer = read_values(stored, "trainer")
+        used["trainer", "tokenizer"] = trainer.get("tokenizer", resolved.trainer.value.tokenizer)
+    elif sources and sources != info.sources:
+        used["fleet", "data"] = info.sources
+    for (section, name), value in used.items():
+        loaded = getattr(resolved, section)
+        if _comparable(name, getattr(loaded.value, name)) == _comparable(name, value):
+            continue
+        kept = f"the run keeps its corpus, made with {name} = {toml_value(value)}"
+        kept = without_credentials(kept)
+        if (origin := loaded.origins[name]) == "flag":
+            flag = as_written(name, origin, section)
+            raise UsageError(
+                Reason.CONFIG_CONFLICT, f"{flag} differs, but {kept}; use a new --run-dir"
+            )
+        if origin != "default":
+            resolved = resolved.with_notes(f"warning: {name} is ignored: {kept}")
+        resolved = resolved.with_values(section, "file", **{name: value})
+    return resolved
+
+
+def _comparable(name: str, value: object) -> object:
+    """Makes ``web``, ``web/`` and ``./web`` the same source."""
+    if name in {"data", "held_out_data"} and isinstance(value, tuple):
+        return [x.rstrip("/") if "://" in x else Path(x) for x in value]
+    return value
 
 
 def with_known_hash(files: RunFiles, resolved: Resolved) -> Resolved | None:
@@ -176,23 +253,19 @@ def write_settled(files: RunFiles, resolved: Resolved) -> None:
 def reading_progress() -> Iterator[Callable[[int, int], None]]:
     """Yields a function of the bytes read and their total. A terminal gets a bar, a log lines."""
     console = Console(stderr=True)
-    if not console.is_terminal:
-        yield _lines(console)
-        return
-    columns = (*progress.Progress.get_default_columns(), progress.DownloadColumn())
-    with progress.Progress(*columns, console=console, transient=True) as bar:
-        task = bar.add_task("preparing the data", total=None)
-        yield lambda done, total: bar.update(task, completed=done, total=total or None)
-
-
-def _lines(console: Console) -> Callable[[int, int], None]:
     due = time.monotonic() + _LINE_EVERY_S
 
-    def show(done: int, total: int) -> None:
+    def print_line(done: int, total: int) -> None:
         nonlocal due
         if time.monotonic() >= due:
             due = time.monotonic() + _LINE_EVERY_S
             amount = f": {decimal(done)} of {decimal(total)}" if total else ""
             console.print(f"preparing the data{amount}", highlight=False)
 
-    return show
+    if not console.is_terminal:
+        yield print_line
+        return
+    columns = (*progress.Progress.get_default_columns(), progress.DownloadColumn())
+    with progress.Progress(*columns, console=console, transient=True) as bar:
+        task = bar.add_task("preparing the data", total=None)
+        yield lambda done, total: bar.update(task, completed=done, total=total or None)

@@ -81,7 +81,7 @@ class ProcessSpec:
         directory: its working directory; None for the supervisor's.
         journal: for a user's command, the file in which the library records its progress. Such a
             command does not follow our exit codes and may start processes of its own.
-        has_descendants: whether it may start processes, although it has no journal.
+        is_user_command: whether it is a user's training or evaluation script, not our program.
     """
 
     name: str
@@ -91,12 +91,7 @@ class ProcessSpec:
     finishes: bool = True
     directory: Path | None = None
     journal: Path | None = None
-    has_descendants: bool = False
-
-    @property
-    def is_user_command(self) -> bool:
-        """Whether it is a user's training or evaluation script, and not one of our programs."""
-        return self.journal is not None or self.has_descendants
+    is_user_command: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -13,7 +13,7 @@ from decoupled_diloco.storage import objects
 from decoupled_diloco.storage.run_identity import new_uid, uid_at
 from decoupled_diloco.storage.snapshots import part_name
 from decoupled_diloco.values.urls import Url
-from diloco_fleet.local.corpus_options import READING
+from diloco_fleet.local.prepare import READING
 from diloco_fleet.local.settings import Resolved, begun_in, resolve, stored_fleet
 from diloco_fleet.run_files import RunFiles
 
@@ -142,19 +142,27 @@ def begun_at(source: Path | Url | None, choice: str) -> dict[str, Any]:
     return {}
 
 
-def without_foreign_snapshots(resolved: Resolved) -> tuple[Resolved, Path | Url | None]:
-    """Takes the folder of snapshots out of the settings, if it is that of a run with another id.
+def source_of_new_run(resolved: Resolved) -> tuple[Resolved, Path | Url | None]:
+    """Handles ``--snapshot`` in a new directory, which begins a branch if the name is new too.
 
     Returns:
-        The settings, and that folder or None.
+        The settings and the parent's folder of snapshots, which they then lack; or else None.
+
+    Raises:
+        UsageError: CONFIG_CONFLICT if the settings name no folder of snapshots.
     """
     from synchronizer_server.node.restore import complete_snapshots
 
-    fleet = resolved.fleet
-    found = complete_snapshots(fleet.value.snapshots) if fleet.value.snapshots else []
+    if (snapshots := resolved.fleet.value.snapshots) is None:
+        raise UsageError(
+            Reason.CONFIG_CONFLICT,
+            "--snapshot requires --resume or --branch-from; if the run directory is lost, give the "
+            "run's --name and --snapshots instead",
+        )
+    found = complete_snapshots(snapshots)
     if not found or found[-1].run_id == resolved.run.value.run_id:
         return resolved, None
-    return resolved.with_values("fleet", "default", snapshots=None), fleet.value.snapshots
+    return resolved.with_values("fleet", "default", snapshots=None), snapshots
 
 
 def snapshots_in(location: Path | Url) -> Path | Url:

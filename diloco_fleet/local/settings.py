@@ -44,7 +44,6 @@ from decoupled_diloco.recipe_choice import (
 )
 from decoupled_diloco.recipes import OF_STORES, SHORT_RUN
 from decoupled_diloco.settings import LENGTHS, RunSettings
-from decoupled_diloco.values.urls import Url
 from diloco_fleet.local.process import Restart
 from diloco_fleet.run_files import RunFiles
 from learner_client.config.automatic import select
@@ -375,18 +374,13 @@ class _Sources:
 
     def kept(self, section: str) -> dict[str, object]:
         """Returns the stored settings of a section that no other source replaces."""
-        given = self.given(section) | self.unkept
+        replaced = self.unkept.union(read_values(self.file, section))
         values = read_values(self.stored, section)
         return {
             x.name: parse_value(x, values[x.name], f"{self.stored}, [{section}] {x.name}")
             for x in settings_of(SECTIONS[section])
-            if x.name in values and x.name not in given
+            if x.name in values and x.name not in replaced and not self.overrides_files(x.name)
         }
-
-    def given(self, section: str) -> set[str]:
-        """Returns the settings of a section that a flag, a variable or the user's file gives."""
-        names = (x.name for x in settings_of(SECTIONS[section]))
-        return {*filter(self.overrides_files, names), *read_values(self.file, section)}
 
     def overrides_files(self, name: str) -> bool:
         """Whether a flag or a variable gives a setting."""
@@ -441,15 +435,28 @@ def resolve(
     Raises:
         UsageError: CONFIG_UNKNOWN_KEY, CONFIG_INVALID, CONFIG_CONFLICT, QUORUM_ABOVE_LEARNERS.
     """
-    sources = _Sources(flags, _own_variables(environ), file, stored, unkept)
+    foreign = foreign_variables(environ)
+    own = {name: value for name, value in given_variables(environ).items() if name not in foreign}
+    sources = _Sources(flags, own, file, stored, unkept)
     fleet = _load_fleet(sources)
     if not fleet.value.command:
         check_environ(environ, SECTIONS.values())  # only a user's command could read the others
     lengths = _implied_lengths(sources, has_command=bool(fleet.value.command))
-    replaced = frozenset(lengths)
-    implied: dict[str, object] = {"run_id": default_run_id, **lengths}
-    run = _load_run(sources, implied, replaced, begun)
-    _refuse_trainer_json(run.value)
+    in_store = {**begun, **read_values(stored, "run")}
+
+    def load_run(kept: Mapping[str, Any]) -> Loaded[RunSettings]:
+        """Loads section ``[run]``, without the stored values that the given ones outdate."""
+        outdated = in_store.keys() - kept.keys()
+        implied = {"run_id": default_run_id, **lengths}
+        implied |= {name: begun[name] for name in begun.keys() - outdated}
+        return _load("run", replace(sources, unkept=unkept | outdated), implied, frozenset(lengths))
+
+    run = load_over_stored(load_run, in_store)
+    if run.value.trainer_json:
+        raise UsageError(
+            Reason.CONFIG_CONFLICT,
+            "trainer_json cannot be given here; put the trainer's settings into section [trainer]",
+        )
     trainer, notes = _load_trainer(run.value, sources)
     _check_together(fleet, run.value)
     return Resolved(
@@ -460,36 +467,6 @@ def resolve(
         notes=notes,
         left_open=frozenset(SHORT_RUN if is_interval_open(run, begun) else ()) - given_in(run),
     )
-
-
-def _load_run(
-    sources: _Sources,
-    implied: Mapping[str, object],
-    replaced: frozenset[str],
-    begun: Mapping[str, Any],
-) -> Loaded[RunSettings]:
-    """Loads section ``[run]``, without the stored values that the given ones outdate."""
-    stored = {**begun, **read_values(sources.stored, "run")}
-
-    def load(kept: Mapping[str, Any]) -> Loaded[RunSettings]:
-        outdated = stored.keys() - kept.keys()
-        defaults = {**implied, **{name: begun[name] for name in begun.keys() - outdated}}
-        return _load("run", replace(sources, unkept=sources.unkept | outdated), defaults, replaced)
-
-    return load_over_stored(load, stored)
-
-
-def _own_variables(environ: Mapping[str, str]) -> dict[str, str]:
-    foreign = foreign_variables(environ)
-    return {name: value for name, value in given_variables(environ).items() if name not in foreign}
-
-
-def _refuse_trainer_json(run: RunSettings) -> None:
-    if run.trainer_json:
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
-            "trainer_json cannot be given here; put the trainer's settings into section [trainer]",
-        )
 
 
 def _check_together(fleet: Loaded[FleetSettings], run: RunSettings) -> None:
@@ -587,27 +564,19 @@ def _load_fleet(sources: _Sources) -> Loaded[FleetSettings]:
         flags = {**sources.flags, "command": split_command(line)}
         sources = replace(sources, flags=flags)
     fleet: Loaded[FleetSettings] = _load("fleet", sources, {})
-    value = replace(
-        fleet.value,
-        checkpoints=_absolute(fleet.value.checkpoints),
-        snapshots=_absolute(fleet.value.snapshots),
-    )
-    if value.command:
+    paths = {name: getattr(fleet.value, name) for name in ("checkpoints", "snapshots")}
+    if fleet.value.command:
         _refuse_trainer_settings(fleet, sources)
-        value = replace(value, directory=(value.directory or Path()).absolute())
-        return replace(fleet, value=value)
+        paths["directory"] = fleet.value.directory or Path()
     for name in COMMAND_ONLY:
-        if getattr(fleet.value, name):
+        if getattr(fleet.value, name) and not fleet.value.command:
             raise UsageError(
                 Reason.CONFIG_CONFLICT,
                 f"{as_written(name, fleet.origins[name], 'fleet')} needs a command, as in: "
                 "diloco run -- python train.py",
             )
-    return replace(fleet, value=value)
-
-
-def _absolute(location: Path | Url | None) -> Path | Url | None:
-    return location.absolute() if isinstance(location, Path) else location
+    absolute: dict[str, Any] = {k: x.absolute() for k, x in paths.items() if isinstance(x, Path)}
+    return replace(fleet, value=replace(fleet.value, **absolute))
 
 
 def _refuse_trainer_settings(fleet: Loaded[FleetSettings], sources: _Sources) -> None:
@@ -657,16 +626,12 @@ def _load_trainer(
         flags={**sources.flags, "total_global_steps": None},
         environ={k: v for k, v in sources.environ.items() if k != variable},
     )
-    implied = {
-        "total_global_steps": num_steps,
-        "warmup_steps": _warmup(num_steps),
-        "num_shards": run.num_learners,
-    }
+    implied: dict[str, Any] = {"num_shards": run.num_learners}
     if run.total_tokens:
         # The length needs the batch, so this first load must accept any warm-up.
         longest = implied | {"total_global_steps": _LONGEST_SCHEDULE, "warmup_steps": 0}
         num_steps = _planned_steps(run, _load("trainer", sources, longest, followed).value)
-        implied |= {"total_global_steps": num_steps, "warmup_steps": _warmup(num_steps)}
+    implied |= {"total_global_steps": num_steps, "warmup_steps": _warmup(num_steps)}
     trainer = _load("trainer", sources, implied, followed)
     if of_model := trainer.value.implied_defaults():
         trainer = _load("trainer", sources, implied | of_model, followed)

@@ -10,9 +10,10 @@ import os
 import signal
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import KW_ONLY, dataclass, field
 from enum import StrEnum
 from functools import partial
+from pathlib import Path
 from typing import Final
 
 from decoupled_diloco.errors import (
@@ -24,7 +25,7 @@ from decoupled_diloco.errors import (
     Reason,
 )
 from decoupled_diloco.processes import describe_exit, file_bytes, written_bytes
-from diloco_fleet.local.journal import FleetJournal
+from decoupled_diloco.telemetry.journal import Journal
 from diloco_fleet.local.plan import Plan
 from diloco_fleet.local.process import Process, ProcessSpec, RestartPolicy, State
 from diloco_fleet.run_files import FleetFile
@@ -48,7 +49,22 @@ _LEAST_BYTES: Final = 1 << 27
 Step = tuple[signal.Signals | None, float]
 """A signal to send (None only waits), and how long to wait afterwards in seconds."""
 
-# The shutdown stages of a fleet. Each waits for some processes and escalates on a timeout.
+
+class FleetJournal(Journal):
+    """Records events in ``metrics/fleet.jsonl``, and shows them. ``warn`` only shows one."""
+
+    def __init__(self, path: Path, warn: Callable[[str], None]) -> None:
+        super().__init__(path, time.time)
+        self.warn = warn
+
+    def record(self, kind: str, message: str = "", **values: object) -> None:
+        """Records an event with JSON values, and shows its message if it has one.
+
+        A full disk does not raise.
+        """
+        if message:
+            self.warn(message)
+        self.write(kind, **values)
 
 
 @dataclass(slots=True)
@@ -159,11 +175,17 @@ class RunOutcome:
     error: DilocoError | None = None
     log_tail: tuple[str, ...] = ()
 
+    def describe_log_tail(self) -> list[str]:
+        """Returns the lines that show the last output of a failed command, if there is one."""
+        lines = [f"  {line}" for line in self.log_tail]
+        return ["the last output of the command:", *lines] if lines else []
 
+
+@dataclass(eq=False)
 class Supervisor:
     """Runs the processes of one fleet.
 
-    Args:
+    Attributes:
         plan: the processes. The run fails once each synchronizer has ended, or has a shard that
             has ended. It continues without relays and Redis. The learners and the evaluator exit
             after the last global step, and a user's evaluation script does not decide the outcome.
@@ -178,28 +200,27 @@ class Supervisor:
         after_training: is polled until it returns True, before the synchronizers of a run stop
             whose learners have all finished.
         on_failure: gets the name, the cause and the last output of a learner that has failed.
+        processes: every process, in the order in which they are started.
     """
 
-    def __init__(
-        self,
-        plan: Plan,
-        *,
-        policy: RestartPolicy,
-        bounds: Bounds,
-        journal: FleetJournal,
-        is_complete: Callable[[], bool],
-        leader: Callable[[], str | None] = lambda: None,
-        gives_up: Callable[[int], bool] = lambda _: False,
-        ends_with_commands: bool = False,
-        after_training: Callable[[], bool] = lambda: True,
-        on_failure: Callable[[str, str, list[str]], None] = lambda *_: None,
-    ) -> None:
-        def supervised(*specs: ProcessSpec | None, policy: RestartPolicy = policy) -> list[Process]:
-            return [Process(spec, policy) for spec in specs if spec is not None]
+    plan: Plan
+    _: KW_ONLY
+    policy: RestartPolicy
+    bounds: Bounds
+    journal: FleetJournal
+    is_complete: Callable[[], bool]
+    leader: Callable[[], str | None] = lambda: None
+    gives_up: Callable[[int], bool] = lambda _: False
+    ends_with_commands: bool = False
+    after_training: Callable[[], bool] = lambda: True
+    on_failure: Callable[[str, str, list[str]], None] = lambda *_: None
 
+    def __post_init__(self) -> None:
+        def supervised(*specs: ProcessSpec | None) -> list[Process]:
+            return [Process(spec, self.policy) for spec in specs if spec is not None]
+
+        plan = self.plan
         self.phase = Phase.RUNNING
-        self._plan = plan
-        self._files = plan.files
         self._redis = supervised(plan.redis.process if plan.redis else None)
         self._synchronizers = supervised(*plan.synchronizers)
         self._shards_of = {name: supervised(*specs) for name, specs in plan.shards.items()}
@@ -207,15 +228,9 @@ class Supervisor:
         self._relays = supervised(*plan.relays)
         self._evaluators = supervised(plan.evaluator)
         self._scripts = supervised(plan.evaluate_command)
-        self._learners = supervised(*plan.learners, policy=policy.for_learners())
-        self._bounds = bounds
-        self._journal = journal
-        self._is_complete = is_complete
-        self._gives_up = gives_up
-        self._ends_with_commands = ends_with_commands
-        self._after_training = after_training
-        self._leader = leader
-        self._on_failure = on_failure
+        self._learners = [Process(spec, self.policy.for_learners()) for spec in plan.learners]
+        serving = [*self._redis, *self._shards, *self._synchronizers, *self._relays]
+        self.processes = [*serving, *self._evaluators, *self._scripts, *self._learners]
         self._started = time.time()
         self._stages: list[Callable[[float], bool]] = []
         self._num_requests = 0
@@ -226,21 +241,13 @@ class Supervisor:
         self._was_incomplete = False
         self._ended_early = False
         self._survey_due = time.monotonic()
-        self._join_due: float | None = time.monotonic() + bounds.join_s
+        self._join_due: float | None = time.monotonic() + self.bounds.join_s
 
-    @property
-    def processes(self) -> list[Process]:
-        """Every process, in the order in which they are started."""
-        serving = [*self._redis, *self._shards, *self._synchronizers, *self._relays]
-        return [*serving, *self._evaluators, *self._scripts, *self._learners]
-
-    def request_stop(self) -> None:
+    def request_stop(self, number: signal.Signals | None = None) -> None:
         """Requests a drain; a second call kills the fleet. Safe in a signal handler."""
-        self._num_requests += 1
-
-    def request_drain(self) -> None:
-        """Like `request_stop`, but never kills: a terminal that closes sends SIGHUP twice."""
-        self._num_requests = max(self._num_requests, 1)
+        # A terminal that closes sends SIGHUP twice, which must not kill.
+        if number is not signal.SIGHUP or not self._num_requests:
+            self._num_requests += 1
 
     def run(self, tick: Callable[[], None]) -> RunOutcome:
         """Runs the fleet to its end.
@@ -251,16 +258,16 @@ class Supervisor:
         Raises:
             DilocoError: when a process cannot be started at all.
         """
-        self._files.trained.unlink(missing_ok=True)
+        self.plan.files.trained.unlink(missing_ok=True)
         try:
             for process in self.processes:
                 process.start(time.monotonic())
-                self._journal.record("spawn", process=process.name, pid=process.pid)
+                self.journal.record("spawn", process=process.name, pid=process.pid)
             self._publish()
             while self.phase is not Phase.ENDED:
                 self._poll()
                 tick()
-                time.sleep(self._bounds.interval_s)
+                time.sleep(self.bounds.interval_s)
         finally:
             self._kill_rest()
         self._publish()
@@ -275,10 +282,10 @@ class Supervisor:
                 changed = True
                 self._note_end(process)
                 if self._join_due is not None and process in (*self._synchronizers, *self._shards):
-                    self._join_due = now + self._bounds.join_s  # No script could have joined.
+                    self._join_due = now + self.bounds.join_s  # No script could have joined.
             if self.phase is not Phase.DRAINING and process.restart_if_due(now):
                 changed = True
-                self._journal.record(
+                self.journal.record(
                     "restart",
                     f"{process.name} started again as pid {process.pid} "
                     f"(restart {process.num_restarts})",
@@ -293,7 +300,10 @@ class Supervisor:
         if self.phase is Phase.RUNNING:
             self._check_progress()
         if self.phase in (Phase.FINISHING, Phase.DRAINING):
-            self._advance(now)
+            while self._stages and self._stages[0](now):
+                self._stages.pop(0)
+            if not self._stages:
+                self.phase = Phase.ENDED
         if changed or phase is not self.phase:
             self._publish()
 
@@ -307,7 +317,7 @@ class Supervisor:
             State.DONE: f"{process.name} has finished",
             State.DRAINED: f"{process.name} is drained: it has left and is not started again",
             State.LEFT: f"{process.name} has finished"
-            if self._ends_with_commands
+            if self.ends_with_commands
             else f"{process.name} has ended by itself and is not started again",
             State.STOPPED: f"{process.name} has stopped"
             + ("" if process.exit_code in CLEAN_STOP_CODES else f" ({how})"),
@@ -316,7 +326,7 @@ class Supervisor:
             State.FAILED: f"{process.name} {process.describe_end()} and is not started again"
             f"{detail}; see {process.spec.log}",
         }[process.state]
-        self._journal.record(
+        self.journal.record(
             "exit",
             message,
             process=process.name,
@@ -326,12 +336,12 @@ class Supervisor:
         )
         is_own = process.exit_code not in (*CLEAN_STOP_CODES, EXIT_RETRY, -signal.SIGKILL)
         if is_own and process in self._learners and process.state in (State.WAITING, State.FAILED):
-            self._on_failure(process.name, how + detail, process.attempt.log_tail())
+            self.on_failure(process.name, how + detail, process.attempt.log_tail())
 
     def _obey_requests(self) -> None:
         if self._num_requests > 1 and not self._killed:
             self._killed = True
-            self._journal.record("kill", "second stop request: killing every process")
+            self.journal.record("kill", "second stop request: killing every process")
             self._kill_rest()
             self.phase = Phase.ENDED
         elif self._num_requests == 1 and not self._asked and self.phase is not Phase.DRAINING:
@@ -347,7 +357,7 @@ class Supervisor:
         Without an evaluator to confirm it, that must have happened since this start: after a
         snapshot was restored, the journals still end with the rounds that were discarded.
         """
-        is_complete = self._is_complete()
+        is_complete = self.is_complete()
         self._was_incomplete |= not is_complete
         return is_complete and (self._was_incomplete or bool(self._evaluators))
 
@@ -359,7 +369,7 @@ class Supervisor:
             self._join_due = None
             for learner in self._learners:
                 if learner.pid is not None and not learner.has_joined():
-                    self._journal.warn(
+                    self.journal.warn(
                         f"{learner.name} has not joined the fleet yet. If it is not still "
                         "starting, check that it enters a Learner or Island, or uses a callback. "
                         f"Its output: {learner.spec.log}"
@@ -385,12 +395,12 @@ class Supervisor:
             elif all(learner.state is State.DRAINED for learner in self._learners):
                 self._asked = True
                 self._drain("an operator has drained every learner: draining the fleet")
-            elif self._ends_with_commands or self._reached_end():
+            elif self.ends_with_commands or self._reached_end():
                 self._finish()
             else:
                 self._ended_early = True
                 self._drain("every learner has ended before the last global step: draining")
-        elif any(x.state is State.LEFT for x in self._learners) and self._gives_up(
+        elif any(x.state is State.LEFT for x in self._learners) and self.gives_up(
             sum(not x.ended for x in self._learners)
         ):
             self._ended_early = True
@@ -408,15 +418,14 @@ class Supervisor:
         self.phase = Phase.FINISHING
         self._completed = True
         if not self._evaluators:
-            self._journal.warn("the run is complete; waiting for the commands to end")
+            self.journal.warn("the run is complete; waiting for the commands to end")
         if any(not x.ended for x in self._scripts):
-            self._journal.warn("the evaluator may take as long as it needs; Ctrl-C stops it")
-        by_itself: Step = (None, self._bounds.finish_s)
+            self.journal.warn("the evaluator may take as long as it needs; Ctrl-C stops it")
         self._end_with(
-            learners=[by_itself, *self._stop_steps()],
-            evaluator=[by_itself, *self._stop_steps()],
+            learners_s=self.bounds.finish_s,
+            evaluator_s=self.bounds.finish_s,
             # Only a signal tells it of the end of a run without a length.
-            script=[(signal.SIGTERM if self._ends_with_commands else None, math.inf)],
+            script=[(signal.SIGTERM if self.ends_with_commands else None, math.inf)],
             # A script that has left the complete run may evaluate and save for as long as it needs.
             exempt=lambda learner: learner.attempt.progress().finished,
         )
@@ -426,68 +435,64 @@ class Supervisor:
         self.phase = Phase.FINISHING
         self._completed = True
         export = ", the evaluator exports the model" if self._evaluators else ""
-        self._journal.record(
+        self.journal.record(
             "drain", f"the run is complete: learners leave{export}; Ctrl-C again kills"
         )
-        wait: Step = (None, self._bounds.drain_s)
-        self._end_with(learners=self._stop_steps(), evaluator=[wait, *self._stop_steps()])
+        self._end_with(evaluator_s=self.bounds.drain_s)
 
     def _drain(self, message: str, exempt: Callable[[Process], bool] = lambda _: False) -> None:
         self.phase = Phase.DRAINING
-        self._journal.record("drain", message)
-        self._end_with(learners=self._stop_steps(), evaluator=self._stop_steps(), exempt=exempt)
+        self.journal.record("drain", message)
+        self._end_with(exempt=exempt)
 
     def _end_with(
         self,
         *,
-        learners: list[Step],
-        evaluator: list[Step],
+        learners_s: float = 0.0,
+        evaluator_s: float = 0.0,
         script: list[Step] | None = None,
         exempt: Callable[[Process], bool] = lambda _: False,
     ) -> None:
-        """Orders the shutdown: learners, evaluator, standbys, leader, then the others."""
+        """Orders the shutdown: learners, evaluator, standbys, leader, then the others.
+
+        The learners and the evaluator get the given seconds to end by themselves.
+        """
+
+        def stop(after_s: float = 0.0) -> list[Step]:
+            wait: list[Step] = [(None, after_s)] if after_s else []
+            return wait + terminate_then_kill(self.bounds.drain_s)
+
         is_trained = self._completed or (self._ended_early and all(x.ended for x in self._learners))
         # After SIGTERM, it still evaluates the newest copy.
         is_awaited = is_trained and not self._num_requests
-        script_s = self._bounds.finish_s if is_awaited else self._bounds.drain_s
-        stage = partial(Stage, show=partial(self._journal.record, "late"))
+        script_s = self.bounds.finish_s if is_awaited else self.bounds.drain_s
+        stage = partial(Stage, show=partial(self.journal.record, "late"))
         self._stages = [
             # A script that ignores the stop would read its data for ever, so only writes count.
-            stage(lambda: self._learners, learners, exempt, written_bytes),
-            stage(lambda: self._evaluators, evaluator),
+            stage(lambda: self._learners, stop(learners_s), exempt, written_bytes),
+            stage(lambda: self._evaluators, stop(evaluator_s)),
             lambda _: not (is_trained and self._scripts) or self._announce_end(),
             stage(lambda: self._scripts, script or terminate_then_kill(script_s)),
-            lambda _: not is_trained or bool(self._num_requests) or self._after_training(),
-            stage(self._followers, self._stop_steps()),
-            stage(lambda: self._synchronizers, self._stop_steps()),
+            lambda _: not is_trained or bool(self._num_requests) or self.after_training(),
+            stage(self._followers, stop()),
+            stage(lambda: self._synchronizers, stop()),
             # Shards outlive the leader, which needs them to commit its rounds in flight.
-            stage(lambda: [*self._shards, *self._relays, *self._redis], self._stop_steps()),
+            stage(lambda: [*self._shards, *self._relays, *self._redis], stop()),
         ]
 
     def _announce_end(self) -> bool:
         """Lets the evaluation script tell the end of the training from a stop. Returns True."""
         try:
-            self._files.trained.touch()
+            self.plan.files.trained.touch()
         except OSError as error:
-            self._journal.warn(f"the evaluator may not learn that its last copy is final: {error}")
+            self.journal.warn(f"the evaluator may not learn that its last copy is final: {error}")
         return True
 
     def _followers(self) -> list[Process]:
         """Returns the synchronizers other than the leader; none if the leader is unknown."""
-        leader = self._leader()
+        leader = self.leader()
         others = [process for process in self._synchronizers if process.name != leader]
         return others if len(others) < len(self._synchronizers) else []
-
-    def _stop_steps(self) -> list[Step]:
-        return terminate_then_kill(self._bounds.drain_s)
-
-    def _advance(self, now: float) -> None:
-        """Advances the current stage, and moves past every stage that is over."""
-        while self._stages:
-            if not self._stages[0](now):
-                return
-            self._stages.pop(0)
-        self.phase = Phase.ENDED
 
     def _kill_rest(self) -> None:
         for process in self.processes:
@@ -517,7 +522,7 @@ class Supervisor:
             ]
             culprit = culprit or next(iter(failed), None)
         if culprit is not None:
-            error = error_of(culprit)
+            error = _error_of(culprit)
             return RunOutcome(
                 name="failed",
                 exit_code=error.reason.handling.exit_code,
@@ -533,29 +538,23 @@ class Supervisor:
     def describe(self) -> FleetFile:
         """Returns the fleet as ``fleet.json`` shows it."""
         return FleetFile(
-            run_id=self._plan.run_id,
-            address=self._plan.address,
+            run_id=self.plan.run_id,
+            address=self.plan.address,
             pid=os.getpid(),
             state=self.phase.value,
             started=self._started,
-            processes=tuple(process.info(self._files.root) for process in self.processes),
-            pages=self._plan.pages,
+            processes=tuple(process.info(self.plan.files.root) for process in self.processes),
+            pages=self.plan.pages,
         )
 
     def _publish(self) -> None:
         try:
-            self.describe().write(self._files.fleet)
+            self.describe().write(self.plan.files.fleet)
         except DilocoError as error:
-            self._journal.warn(f"{error.message}; the fleet keeps running")
+            self.journal.warn(f"{error.message}; the fleet keeps running")
 
 
-def describe_log_tail(outcome: RunOutcome) -> list[str]:
-    """Returns the lines that show the last output of a failed command; none for other outcomes."""
-    lines = [f"  {line}" for line in outcome.log_tail]
-    return ["the last output of the command:", *lines] if lines else []
-
-
-def error_of(process: Process) -> DilocoError:
+def _error_of(process: Process) -> DilocoError:
     """Returns why a process failed, using its own error if it recorded or printed one."""
     last_error = process.attempt.last_error()
     if (ours := process.error or library_error_in(last_error)) is not None:

@@ -1,7 +1,5 @@
 """The exact mode: the real cores of a synchronizer and its learners, on simulated links."""
 
-from __future__ import annotations
-
 import bisect
 import math
 from array import array

@@ -65,65 +65,40 @@ def stretches(
         until_s: end of the simulated time, seconds.
         rng: source of randomness.
     """
-    learner = _Learner(model, chips, rng)
-    while learner.now < until_s:
-        stretch = learner.step_on(until_s)
-        if stretch.end_s > stretch.begin_s:
-            yield stretch
+    num_slices = model.num_slices(chips)
+    slice_mtbi_s = model.mtbi * num_slices / chips
+    returns: list[float] = []  # A heap with the repair time of each failed slice.
 
-
-class _Learner:
-    """The slices of a learner at an instant."""
-
-    def __init__(self, model: FleetModel, chips: float, rng: random.Random) -> None:
-        self._model = model
-        self._rng = rng
-        self.now = 0.0
-        self._num_up = self._num_slices = model.num_slices(chips)
-        self._slice_mtbi_s = model.mtbi * self._num_slices / chips
-        self._returns: list[float] = []
-        self._fails_at = math.inf
-        self._draw()
-
-    def step_on(self, until_s: float) -> Stretch:
-        """Steps until a slice fails or returns, then pauses to reconfigure."""
-        begin = self.now
-        if not self._num_up:  # It waits until the first slice is repaired and added.
-            self._stop(max(self._returns[0] - begin, 0.0) + self._model.upscale)
-            return Stretch(begin, begin, share=0.0, is_cut=False)
-        num_up = self._num_up
-        end = min(self._fails_at, until_s)
-        if self._returns:
-            num_steps = math.ceil(max(self._returns[0] - begin, 0.0) / self._model.step)
-            end = min(end, begin + num_steps * self._model.step)
-        self.now = end
-        is_cut = end == self._fails_at and end < until_s
-        if is_cut and not self._model.elastic:
-            self.now += self._model.restart
-            self._draw()
-        elif is_cut:
-            self._stop(self._model.downscale)
-        elif end < until_s:
-            self._stop(self._model.upscale)
-        return Stretch(begin, end, num_up / self._num_slices, is_cut)
-
-    def _stop(self, seconds: float) -> None:
-        """Advances time without stepping. Slices still fail, and repaired ones rejoin."""
-        end = self.now + seconds
-        while self._fails_at <= end:
-            heapq.heappush(self._returns, self._fails_at + draw_away_s(self._model, self._rng))
-            self._num_up -= 1
-            self.now = self._fails_at
-            self._draw()
-        self.now = end
-        before = self._num_up
-        while self._returns and self._returns[0] <= end:
-            heapq.heappop(self._returns)
-            self._num_up += 1
-        if self._num_up != before:
-            self._draw()
-
-    def _draw(self) -> None:
+    def draw_failure(now: float) -> float:
         """Draws the next failure time. It is memoryless, so any change may redraw it."""
-        rate = self._num_up / self._slice_mtbi_s
-        self._fails_at = self.now + self._rng.expovariate(rate) if rate else math.inf
+        rate = (num_slices - len(returns)) / slice_mtbi_s
+        return now + rng.expovariate(rate) if rate else math.inf
+
+    now = 0.0
+    fails_at = draw_failure(now)
+    while now < until_s:
+        if len(returns) == num_slices:  # It waits until the first slice is repaired and added.
+            now += max(returns[0] - now, 0.0) + model.upscale
+        else:
+            end = min(fails_at, until_s)
+            if returns:
+                num_steps = math.ceil(max(returns[0] - now, 0.0) / model.step)
+                end = min(end, now + num_steps * model.step)
+            is_cut = end == fails_at and end < until_s
+            if end > now:
+                yield Stretch(now, end, (num_slices - len(returns)) / num_slices, is_cut)
+            if end == until_s:
+                return
+            if is_cut and not model.elastic:
+                now = end + model.restart
+                fails_at = draw_failure(now)
+                continue
+            now = end + (model.downscale if is_cut else model.upscale)
+        # During the stop, slices still fail, and repaired ones rejoin.
+        while fails_at <= now:
+            heapq.heappush(returns, fails_at + draw_away_s(model, rng))
+            fails_at = draw_failure(fails_at)
+        if returns and returns[0] <= now:
+            while returns and returns[0] <= now:
+                heapq.heappop(returns)
+            fails_at = draw_failure(now)

@@ -1,7 +1,7 @@
 """Recommends how to divide chips into learners, and the settings to run them with."""
 
 from collections.abc import Collection, Iterator, Sequence
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass, field, replace
 from typing import Any, Final
 
 from decoupled_diloco.config.spellings import TIME
@@ -99,19 +99,164 @@ class Option:
     def applied_to(self, run: RunSettings) -> RunSettings:
         """Returns the settings of a run with this option's."""
         run = replace(run, num_fragments=self.num_fragments)
-        return _varied(run, self.num_learners, self.quorum, self.sync_interval, self.codec)
+        run = replace(run, num_learners=self.num_learners, quorum=self.quorum)
+        return _varied(run, self.sync_interval, self.codec)
+
+
+def _varied(run: RunSettings, interval: int, codec: str) -> RunSettings:
+    return replace(
+        run, sync_interval=interval, codec_up=codec, codec_down=codec, total_global_steps=0,
+        total_tokens=0,
+    )  # fmt: skip
 
 
 @dataclass(frozen=True, slots=True)
-class _Limits:
-    """The links and machines that every option must fit. ``num_sites`` is None without relays."""
+class Survey:
+    """The settings to compare, and the links and machines that each option must fit.
+
+    Attributes:
+        model: chips, links and faults.
+        run: all other settings of the run.
+        hosts: what the learners' machines can spare.
+        hub: the synchronizers' machines.
+        num_sites: datacenters that share the learners. One with several has relays.
+        learners: values of M. Defaults to the values in `LEARNERS` for which there are enough
+            chips, plus multiples of ``num_sites`` if the nodes divide evenly among the sites.
+        quorums: values of K; those above M are skipped. Defaults to 1, M / 2 and M.
+        intervals: values of H. Defaults to the H of ``run``, its first doubling at which links,
+            ranks, shards and rounds keep up with the largest codec, and twice that. The recipe
+            fast adds those `SHORT_INTERVALS` for which there is room, if the run is short.
+        codecs: defaults to the codec of a fast ``run``, and otherwise to `CODECS`. The recipe
+            fast adds `SMALL_CODEC` where a link is too slow for its own.
+        given: names of the settings that the user chose. The recipe adds nothing to those.
+    """
 
     model: FleetModel
-    hosts: Hosts
-    hub: Hub
-    num_sites: int | None
+    run: RunSettings
+    hosts: Hosts = field(default_factory=Hosts)
+    hub: Hub = field(default_factory=Hub)
+    num_sites: int | None = None
+    learners: Sequence[int] = ()
+    quorums: Sequence[int] = ()
+    intervals: Sequence[int] = ()
+    codecs: Sequence[str] = ()
+    given: Collection[str] = ()
 
-    def model_for(self, run: RunSettings) -> FleetModel:
+    def options(self, *, exhaustive: bool) -> Iterator[Option]:
+        """Yields every combination of settings, for each M in order of preference.
+
+        With ``exhaustive``, it also simulates the rounds of options that cannot be recommended.
+
+        Raises:
+            UsageError: CONFIG_INVALID or CONFIG_CONFLICT if the settings cannot be simulated.
+        """
+        run = replace(self.run, snapshot_every=0)  # They do not change which option is best.
+        longest = max([run.sync_interval, *self.intervals])
+        check_run(replace(run, total_tokens=0, sync_interval=longest))
+        for count in self._learner_counts():
+            timelines = make_timelines(self.model, count)
+            tried = sorted({x for x in self.quorums or (1, count // 2, count) if 1 <= x <= count})
+            compared = self._compared(replace(run, num_learners=count, quorum=1))
+            candidates = [replace(x, quorum=quorum) for x in compared for quorum in tried]
+            candidates.sort(key=lambda x: (x.sync_interval, x.quorum, -CODEC_BITS[x.codec_up]))
+            found = -1.0  # the best goodput of a sound option so far
+            for candidate in candidates:
+                option = self._size(candidate, timelines)
+                if option.objection:
+                    yield option
+                elif not exhaustive and option.goodput <= found:
+                    yield replace(option, objection=NOT_SIMULATED)
+                else:
+                    option = _play(self._model_for(candidate), candidate, option)
+                    found = found if option.objection else option.goodput
+                    yield option
+
+    def _learner_counts(self) -> Sequence[int]:
+        chips = self.model.chips
+        ranks = self.hosts.ranks
+        num_sites = self.num_sites or 1
+        most = chips / (ranks or 1)
+        if ranks and (count := max(self.learners, default=1)) > most:
+            raise UsageError(
+                Reason.CONFIG_CONFLICT,
+                f"M = {count} with {ranks} ranks each needs {count * ranks} chips, but there are "
+                f"{chips:.0f}; give fewer --ranks or more --chips",
+            )
+        if num_sites > most:
+            raise UsageError(
+                Reason.CONFIG_CONFLICT,
+                f"--sites is {num_sites}, but the chips suffice for {int(most)} learners; give "
+                "fewer sites or more --chips",
+            )
+        counts = set(LEARNERS)
+        if chips % (num_sites * self.hosts.gpus_per_node) == 0:
+            counts |= {num_sites * x for x in LEARNERS if num_sites * x <= LEARNERS[-1]}
+        return self.learners or [x for x in sorted(counts) if self.model.stragglers <= x <= most]
+
+    def _compared(self, run: RunSettings) -> list[RunSettings]:
+        """Returns the settings with each H, P and codec to compare."""
+        # The losses behind the additions were measured with the recipe's other values.
+        has_optimizer = run.outer_optimizer == RECIPES[FAST]["outer_optimizer"]
+        may_add = run.recipe in (AUTO_RECIPE, FAST) and has_optimizer
+        given = set(self.given)
+        adds_codec = may_add and not self.codecs and not given & {"codec_up", "codec_down"}
+        adds_short = may_add and not given & {"sync_interval", "num_fragments", "overlap"}
+
+        own = [run.codec_up] if run.recipe != CLASSIC and run.codec_up in CODEC_BITS else CODECS
+        names = sorted(set(self.codecs or own), key=CODEC_BITS.__getitem__, reverse=True)
+        usual = _varied(run, run.sync_interval, names[0])
+        compared = [_varied(run, x, codec) for x in self._intervals(usual) for codec in names]
+        if adds_codec:
+            compared += [
+                _varied(run, x, SMALL_CODEC)
+                for x in self._intervals(_varied(run, run.sync_interval, SMALL_CODEC))
+                if self._lacks_bandwidth(_varied(run, x, usual.codec_up))
+            ]
+        num_tokens = self.model.batch_size * self.model.sequence_length
+        if adds_short and not self.intervals and gains_from_short_interval(asdict(run), num_tokens):
+            short = [replace(usual, sync_interval=x, num_fragments=x) for x in SHORT_INTERVALS]
+            short += [usual.with_values(SHORT_RUN)] if adds_codec else []
+            compared += [x for x in short if self._has_room(x, usual)]
+        return compared
+
+    def _intervals(self, run: RunSettings) -> set[int]:
+        def keeps_up(interval: int) -> bool:
+            tried = replace(run, sync_interval=interval)
+            model = self._model_for(tried)
+            # A round needs a new step, and at most tau rounds are in flight.
+            steps_per_round = max((model.pull_s(run) + model.commit) / run.overlap / model.step, 1)
+            least = run.num_fragments * steps_per_round / (1.0 + _H_TOLERANCE)
+            # No H makes up for a lack of memory.
+            return interval >= least and not self._objection(tried, ignoring="memory")
+
+        if self.intervals:
+            return set(self.intervals)
+        doubled = [run.sync_interval * 2**n for n in range(_DOUBLINGS + 1)]
+        fitting = next(filter(keeps_up, doubled), doubled[-1])
+        return {run.sync_interval, fitting, 2 * fitting}
+
+    def _size(self, run: RunSettings, timelines: Sequence[Timeline]) -> Option:
+        model = self.model
+        training = [_training_intervals(model, run, timeline) for timeline in timelines]
+        available = measure_availability(timelines, training, model.duration)
+        memory = costs.memory_bytes(with_scavenged(model, run))
+        is_too_long = _CYCLES * run.sync_interval * len(timelines) > MOST_STEPS_OF_ONE
+        return Option(
+            num_learners=run.num_learners,
+            quorum=run.quorum,
+            sync_interval=run.sync_interval,
+            num_fragments=run.num_fragments,
+            codec=run.codec_up,
+            goodput=available.goodput,
+            uptime=available.uptime,
+            link_bits_per_s=_rate(model, run),
+            usable_bits_per_s=self._model_for(run).link,
+            synchronizer_bytes=costs.PROCESS_BYTES + model.params * memory,
+            rank=size_rank(model, run, self.hosts),
+            objection=self._objection(run) or ("H too high to simulate" if is_too_long else ""),
+        )
+
+    def _model_for(self, run: RunSettings) -> FleetModel:
         """Returns the model with the link that a learner can fill, and a commit's whole time."""
         model = self.model
         hub = size_hub(model, run, self.hub)
@@ -131,7 +276,7 @@ class _Limits:
             commit=model.commit + hub.matrices.round_s + relaying_s,
         )
 
-    def objection(self, run: RunSettings, *, ignoring: str = "") -> str:
+    def _objection(self, run: RunSettings, *, ignoring: str = "") -> str:
         """Returns the first limit that these settings exceed, other than that of one resource."""
         if not _fits(self.model, run):
             return "link too slow"
@@ -146,157 +291,24 @@ class _Limits:
                 return f"{who} lack {' and '.join(lacking)}"
         if may_skip_flattening(run) and not hub.matrices.keeps_up:
             return "shards lack link to flatten"
-        return "" if _fits(self.model_for(run), run) else "round trip too long"
+        return "" if _fits(self._model_for(run), run) else "round trip too long"
 
-    def lacks_bandwidth(self, run: RunSettings) -> bool:
+    def _lacks_bandwidth(self, run: RunSettings) -> bool:
         """Whether the link of a learner or of the hub is too slow for these settings."""
         hub = size_hub(self.model, run, self.hub)
-        fits = self._fits_hub(run) and _fits(self.model_for(run), run)
+        fits = self._fits_hub(run) and _fits(self._model_for(run), run)
         return "link" in hub.shortages() or not fits
 
     def _fits_hub(self, run: RunSettings) -> bool:
         return hub_traffic(self.model, run, self.num_sites) <= MOST_OF_LINK * self.hub.hub_link
 
-    def has_room(self, short: RunSettings, usual: RunSettings) -> bool:
+    def _has_room(self, short: RunSettings, usual: RunSettings) -> bool:
         """Whether a lower H and P need no further shard, and cost no slower learner its work."""
         model = self.model
         needed, present = (size_hub(model, x, self.hub).num_shards for x in (short, usual))
         is_served = model.slowest_step < longest_span(short.num_fragments) * model.step
         is_light = _fits(model, short, _SHORT_SHARE_OF_LINK)
-        return needed <= present and is_served and is_light and not self.objection(short)
-
-
-def _varied(run: RunSettings, count: int, quorum: int, interval: int, codec: str) -> RunSettings:
-    return replace(
-        run, num_learners=count, quorum=quorum, sync_interval=interval, codec_up=codec,
-        codec_down=codec, total_global_steps=0, total_tokens=0,
-    )  # fmt: skip
-
-
-def survey(
-    model: FleetModel,
-    run: RunSettings,
-    *,
-    exhaustive: bool,
-    hosts: Hosts | None = None,
-    hub: Hub | None = None,
-    num_sites: int | None = None,
-    learners: Sequence[int] = (),
-    quorums: Sequence[int] = (),
-    intervals: Sequence[int] = (),
-    codecs: Sequence[str] = (),
-    given: Collection[str] = (),
-) -> Iterator[Option]:
-    """Yields every combination of settings, for each M in order of preference.
-
-    Args:
-        model: chips, links and faults.
-        run: all other settings of the run.
-        exhaustive: also simulate the rounds of options that cannot be recommended.
-        hosts: what the learners' machines can spare; the defaults if None.
-        hub: the synchronizers' machines; the defaults if None.
-        num_sites: datacenters that share the learners. One with several has relays.
-        learners: values of M. Defaults to the values in `LEARNERS` for which there are enough
-            chips, plus multiples of ``num_sites`` if the nodes divide evenly among the sites.
-        quorums: values of K; those above M are skipped. Defaults to 1, M / 2 and M.
-        intervals: values of H. Defaults to the H of ``run``, its first doubling at which links,
-            ranks, shards and rounds keep up with the largest codec, and twice that. The recipe
-            fast adds those `SHORT_INTERVALS` for which there is room, if the run is short.
-        codecs: defaults to the codec of a fast ``run``, and otherwise to `CODECS`. The recipe
-            fast adds `SMALL_CODEC` where a link is too slow for its own.
-        given: names of the settings that the user chose. The recipe adds nothing to those.
-
-    Raises:
-        UsageError: CONFIG_INVALID or CONFIG_CONFLICT if the settings cannot be simulated.
-    """
-    run = replace(run, snapshot_every=0)  # They do not change which option is best.
-    check_run(replace(run, total_tokens=0, sync_interval=max([run.sync_interval, *intervals])))
-    hosts = hosts or Hosts()
-    limits = _Limits(model, hosts, hub or Hub(), num_sites)
-    for count in _learner_counts(model, hosts, num_sites or 1, learners):
-        timelines = make_timelines(model, count)
-        tried = sorted(x for x in set(quorums or (1, count // 2, count)) if 1 <= x <= count)
-        usual = replace(run, num_learners=count, quorum=1)
-        compared = _compared(limits, usual, intervals, codecs, given)
-        candidates = [replace(x, quorum=quorum) for x in compared for quorum in tried]
-        candidates.sort(key=lambda x: (x.sync_interval, x.quorum, -CODEC_BITS[x.codec_up]))
-        found = -1.0  # the best goodput of a sound option so far
-        for candidate in candidates:
-            option = _size(limits, candidate, timelines)
-            if option.objection:
-                yield option
-            elif not exhaustive and option.goodput <= found:
-                yield replace(option, objection=NOT_SIMULATED)
-            else:
-                option = _play(limits.model_for(candidate), candidate, option)
-                found = found if option.objection else option.goodput
-                yield option
-
-
-def _compared(
-    limits: _Limits,
-    run: RunSettings,
-    intervals: Sequence[int],
-    codecs: Sequence[str],
-    given: Collection[str],
-) -> list[RunSettings]:
-    """Returns the settings with each H, P and codec to compare; see `survey`."""
-
-    def varied(interval: int, codec: str) -> RunSettings:
-        return _varied(run, run.num_learners, run.quorum, interval, codec)
-
-    def is_open(*names: str) -> bool:
-        """The losses behind the additions were measured with the recipe's other values."""
-        has_optimizer = run.outer_optimizer == RECIPES[FAST]["outer_optimizer"]
-        return (
-            run.recipe in (AUTO_RECIPE, FAST)
-            and has_optimizer
-            and not any(x in given for x in names)
-        )
-
-    own = [run.codec_up] if run.recipe != CLASSIC and run.codec_up in CODEC_BITS else CODECS
-    names = sorted(set(codecs or own), key=CODEC_BITS.__getitem__, reverse=True)
-    usual = varied(run.sync_interval, names[0])
-    lengths = set(intervals or _intervals(limits, usual))
-    compared = [varied(x, codec) for x in lengths for codec in names]
-    if not codecs and is_open("codec_up", "codec_down"):
-        small = varied(run.sync_interval, SMALL_CODEC)
-        compared += [
-            varied(x, SMALL_CODEC)
-            for x in set(intervals or _intervals(limits, small))
-            if limits.lacks_bandwidth(varied(x, usual.codec_up))
-        ]
-    gains = gains_from_short_interval(
-        asdict(run), limits.model.batch_size * limits.model.sequence_length
-    )
-    if gains and not intervals and is_open("sync_interval", "num_fragments", "overlap"):
-        short = [replace(usual, sync_interval=x, num_fragments=x) for x in SHORT_INTERVALS]
-        if not codecs and is_open("codec_up", "codec_down"):
-            short.append(usual.with_values(SHORT_RUN))
-        compared += [x for x in short if limits.has_room(x, usual)]
-    return compared
-
-
-def _learner_counts(
-    model: FleetModel, hosts: Hosts, num_sites: int, given: Sequence[int]
-) -> Sequence[int]:
-    most = model.chips / (hosts.ranks or 1)
-    if hosts.ranks and (count := max(given, default=1)) > most:
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
-            f"M = {count} with {hosts.ranks} ranks each needs {count * hosts.ranks} chips, but "
-            f"there are {model.chips:.0f}; give fewer --ranks or more --chips",
-        )
-    if num_sites > most:
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
-            f"--sites is {num_sites}, but the chips suffice for {int(most)} learners; give fewer "
-            "sites or more --chips",
-        )
-    counts = set(LEARNERS)
-    if model.chips % (num_sites * hosts.gpus_per_node) == 0:
-        counts |= {num_sites * x for x in LEARNERS if num_sites * x <= LEARNERS[-1]}
-    return given or [x for x in sorted(counts) if model.stragglers <= x <= most]
+        return needed <= present and is_served and is_light and not self._objection(short)
 
 
 def recommend(options: Sequence[Option]) -> Option | None:
@@ -349,27 +361,12 @@ def _preference(option: Option) -> tuple[float, ...]:
     return option.num_learners, option.sync_interval, option.quorum, -CODEC_BITS[option.codec]
 
 
-def _rate(model: FleetModel, codec: str, interval: int) -> float:
-    return model.fragment_bits(codec, 1) / (interval * model.step)
+def _rate(model: FleetModel, run: RunSettings) -> float:
+    return model.fragment_bits(run.codec_up, 1) / (run.sync_interval * model.step)
 
 
 def _fits(model: FleetModel, run: RunSettings, share: float = MOST_OF_LINK) -> bool:
-    return model.transfer_s(_rate(model, run.codec_up, run.sync_interval)) <= share
-
-
-def _intervals(limits: _Limits, run: RunSettings) -> list[int]:
-    def keeps_up(interval: int) -> bool:
-        tried = replace(run, sync_interval=interval)
-        model = limits.model_for(tried)
-        # A round needs a new step, and at most tau rounds are in flight.
-        steps_per_round = max((model.pull_s(run) + model.commit) / run.overlap / model.step, 1.0)
-        least = run.num_fragments * steps_per_round / (1.0 + _H_TOLERANCE)
-        # No H makes up for a lack of memory.
-        return interval >= least and not limits.objection(tried, ignoring="memory")
-
-    doubled = [run.sync_interval * 2**n for n in range(_DOUBLINGS + 1)]
-    fitting = next(filter(keeps_up, doubled), doubled[-1])
-    return sorted({run.sync_interval, fitting, 2 * fitting})
+    return model.transfer_s(_rate(model, run)) <= share
 
 
 def _training_intervals(model: FleetModel, run: RunSettings, timeline: Timeline) -> list[Interval]:
@@ -386,33 +383,6 @@ def tokens_per_second(model: FleetModel, run: RunSettings) -> float:
         for interval in _training_intervals(model, run, x)
     )
     return num_samples * model.sequence_length / model.duration
-
-
-def _size(limits: _Limits, run: RunSettings, timelines: Sequence[Timeline]) -> Option:
-    model = limits.model
-    training = [_training_intervals(model, run, timeline) for timeline in timelines]
-    available = measure_availability(timelines, training, model.duration)
-    codec = run.codec_up
-    interval = run.sync_interval
-    memory = costs.memory_bytes(with_scavenged(model, run))
-    option = Option(
-        num_learners=run.num_learners,
-        quorum=run.quorum,
-        sync_interval=interval,
-        num_fragments=run.num_fragments,
-        codec=codec,
-        goodput=available.goodput,
-        uptime=available.uptime,
-        link_bits_per_s=_rate(model, codec, interval),
-        usable_bits_per_s=limits.model_for(run).link,
-        synchronizer_bytes=costs.PROCESS_BYTES + model.params * memory,
-        rank=size_rank(model, run, limits.hosts),
-    )
-    if objection := limits.objection(run):
-        return replace(option, objection=objection)
-    if _CYCLES * interval * (run.num_learners + model.scavenged) > MOST_STEPS_OF_ONE:
-        return replace(option, objection="H too high to simulate")
-    return option
 
 
 def _play(model: FleetModel, run: RunSettings, option: Option) -> Option:

@@ -167,7 +167,8 @@ def size_rank(model: FleetModel, run: RunSettings, hosts: Hosts) -> RankLoad:
     sync_s = run.sync_interval * model.step
 
     is_needed = run.quorum >= run.num_learners + model.scavenged
-    span = _slowest_span(model, run, is_needed=is_needed)
+    fastest = Pace(run, run.num_fragments, step_s=model.step)
+    span = span_of(model.slowest_step, fastest, is_needed=is_needed)
     copy = STATE_COPY_BYTES * model.params * island.machine_share / island.per_machine
     replicated = model.params / per_replica - model.params / num_ranks
     most_owned = own + _taken_from_root(own, holders, run.num_fragments)
@@ -188,7 +189,7 @@ def size_rank(model: FleetModel, run: RunSettings, hosts: Hosts) -> RankLoad:
     )
 
     cpu_ns = own * (ALONE.cpu_ns + _more_wire_bytes(run) * _ns_per_wire_byte())
-    cpu_ns += relayed * _passing_ns(run)
+    cpu_ns += relayed * (2 * sum(wire) * _ns_per_wire_byte())  # Received, and sent on.
     if num_ranks > 1:
         # The exchange was measured without replicas, and its time follows the bytes that it moves.
         measured = island._replace(per_replica=num_ranks).received_bytes(1)
@@ -248,18 +249,6 @@ def _more_wire_bytes(run: RunSettings) -> float:
     """Returns the bytes per parameter that a push and an update take beyond `MEASURED_RUN`."""
     wire = costs.wire_bytes(run.codec_up) + costs.wire_bytes(run.codec_down)
     return wire - 2 * costs.wire_bytes(MEASURED_RUN.codec_up)
-
-
-def _passing_ns(run: RunSettings) -> float:
-    """Returns the CPU time per parameter and full sync to receive payloads and send them on."""
-    wire = costs.wire_bytes(run.codec_up) + costs.wire_bytes(run.codec_down)
-    return 2 * wire * _ns_per_wire_byte()
-
-
-def _slowest_span(model: FleetModel, run: RunSettings, *, is_needed: bool) -> int:
-    """Returns the span of the slowest learner, at the pace of the fastest."""
-    pace = Pace(run, run.num_fragments, step_s=model.step)
-    return span_of(model.slowest_step, pace, is_needed=is_needed)
 
 
 def _share_in_flight(run: RunSettings, span: int = 1) -> float:

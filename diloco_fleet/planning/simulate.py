@@ -1,7 +1,5 @@
 """Runs a simulated fleet and returns its outcome."""
 
-from __future__ import annotations
-
 import math
 import time
 from dataclasses import dataclass, field, replace

@@ -24,7 +24,7 @@ from decoupled_diloco.settings import RunSettings
 from diloco_fleet.admin import compose_settings
 from diloco_fleet.cli import diloco
 from diloco_fleet.commands.relay import command as relay_command
-from diloco_fleet.local.corpus_options import CORPUS_FLAGS
+from diloco_fleet.local.prepare import CORPUS_FLAGS
 from diloco_fleet.local.settings import SECTIONS
 from learner_client.cli import cli as diloco_learner
 from learner_client.config.settings import EvaluatorSettings, LearnerSettings

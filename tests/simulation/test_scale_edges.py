@@ -9,7 +9,7 @@ from decoupled_diloco.errors import UsageError
 from decoupled_diloco.settings import RunSettings
 from diloco_fleet.planning.baselines import BASELINES
 from diloco_fleet.planning.model import FleetModel
-from diloco_fleet.planning.planner import Option, recommend, survey
+from diloco_fleet.planning.planner import Option, Survey, recommend
 from diloco_fleet.planning.simulate import simulate
 from diloco_fleet.replay.script import script_of
 from synchronizer_server.tape.reader import Tape
@@ -94,7 +94,7 @@ def test_a_baseline_ends_though_no_merge_is_ever_due(name: str) -> None:
 
 def plan(model: FleetModel, run: RunSettings = RUN, *, exhaustive=False, **choices) -> list[Option]:
     choices = {"learners": [4], "quorums": [1], "codecs": ["bf16"]} | choices
-    return list(survey(model, run, exhaustive=exhaustive, **choices))
+    return list(Survey(model, run, **choices).options(exhaustive=exhaustive))
 
 
 @pytest.mark.parametrize("link", [1e8, 3e8])

@@ -65,7 +65,7 @@ def disturb(host: Host, fault: Fault, container: LinkedContainer, active: Active
         held = PacketDelay(host, container, list(links.values()), fault)
         active.keep(held.end)
         active.checks.append(lambda: held.problem)
-        held.begin()
+        held.wait()
         return
 
     def is_shaped(prefix: Sequence[str], device: str) -> bool:
@@ -117,7 +117,7 @@ class PacketDelay:
 
     Attributes:
         problem: why the fault ended early; empty if it did not.
-        process: the process, while it exists.
+        process: the process, which starts at once.
     """
 
     def __init__(
@@ -131,24 +131,22 @@ class PacketDelay:
         )
         line = {"delay_s": fault.delay_s or 0.0, "share": fault.share or 0.0}
         arguments = map(json.dumps, (line, self._rules.keywords))
-        self._command = [sys.executable, "-m", packet_delay.__name__, *arguments]
-        self.process: subprocess.Popen[bytes] | None = None
-        self._output = b""
-
-    def begin(self) -> None:
-        """Starts the process; returns once packets are held.
-
-        Raises:
-            DilocoError: FAULT_IMPOSSIBLE with the process's error message.
-        """
         # Use a new session, so that Ctrl-C reaches only the injector, which then ends this process.
         self.process = subprocess.Popen(
-            self._command,
+            [sys.executable, "-m", packet_delay.__name__, *arguments],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
             start_new_session=True,
         )
+        self._output = b""
+
+    def wait(self) -> None:
+        """Waits until packets are held.
+
+        Raises:
+            DilocoError: FAULT_IMPOSSIBLE with the process's error message.
+        """
         give_up = time.monotonic() + _BEGIN_S
         output = self.process.stdout
         assert output is not None, "a pipe"
@@ -168,8 +166,6 @@ class PacketDelay:
             DilocoError: FAULT_IMPOSSIBLE if the rules cannot be removed.
         """
         process = self.process
-        if process is None:
-            return
         if process.returncode is None and process.poll() is not None:
             self.problem = f"packets of {self._name} were not held to the end: {self._last_error()}"
         try:
@@ -181,10 +177,8 @@ class PacketDelay:
         queue = self._output.partition(b"\n")[0]
         if process.returncode != 0 and queue.isdigit():
             remove_rules(self._host, self._rules(int(queue)))
-        self.process = None
 
     def _last_error(self) -> str:
-        assert self.process is not None, "it was started"
         assert self.process.stderr is not None, "a pipe"
         lines = self.process.stderr.read().decode(errors="replace").strip().split("\n")
         code = self.process.wait()

@@ -32,9 +32,8 @@ from diloco_fleet.chaos.conductor import Begin
 from diloco_fleet.chaos.injector import Injector
 from diloco_fleet.chaos.kubernetes.filters import FilterPartition
 from diloco_fleet.chaos.kubernetes.fleet import KubernetesFleet, shares_processes
-from diloco_fleet.chaos.kubernetes.nodes import drain
 from diloco_fleet.chaos.kubernetes.partition import Partition
-from diloco_fleet.chaos.kubernetes.pods import empty_redis, freeze, scale_away, signal_pod
+from diloco_fleet.chaos.kubernetes.pods import drain, empty_redis, freeze, scale_away, signal_pod
 from diloco_fleet.chaos.kubernetes.policies import PolicyPartition
 from diloco_fleet.chaos.naming import parse_named, with_names
 from diloco_fleet.chaos.sample import ALL_ENDED, Sample

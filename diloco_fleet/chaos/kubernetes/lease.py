@@ -21,9 +21,8 @@ from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from diloco_fleet.admin.kubernetes.cluster import Cluster, Object, labels_of, name_of
 from diloco_fleet.admin.kubernetes.kubectl import ConflictError
 from diloco_fleet.chaos.kubernetes.filters import remove_filter, running_filters
-from diloco_fleet.chaos.kubernetes.nodes import CORDONED, uncordon
 from diloco_fleet.chaos.kubernetes.partition import MARK
-from diloco_fleet.chaos.kubernetes.pods import FROZEN, SCALED, scale_back, thaw
+from diloco_fleet.chaos.kubernetes.pods import CORDONED, FROZEN, SCALED, scale_back, thaw, uncordon
 from diloco_fleet.chaos.kubernetes.policies import MANAGED
 
 LEASE: Final = "diloco-chaos"

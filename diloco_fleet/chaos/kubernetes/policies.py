@@ -81,7 +81,9 @@ def _refusal_in(fleet: KubernetesFleet, cluster: Cluster) -> str:
         if MANAGED in labels_of(policy):
             continue
         if any(selects(spec.get("podSelector"), {**x, CUT: "0"}) for x in labels) and any(
-            _admits(rule, labels, cluster.namespace) for rule in _rules(spec)
+            _admits(rule.get(peers), labels, cluster.namespace)
+            for direction, peers in (("ingress", "from"), ("egress", "to"))
+            for rule in spec.get(direction) or ()
         ):
             return (
                 f"NetworkPolicy {name} in {cluster.where} must not select pods with the label "
@@ -120,16 +122,8 @@ def _policy(number: int) -> Object:
     }
 
 
-def _rules(spec: Object) -> list[list[Object]]:
-    """Returns the peers of each rule of a policy. An empty list allows all peers."""
-    return [
-        *(rule.get("from") or [] for rule in spec.get("ingress") or []),
-        *(rule.get("to") or [] for rule in spec.get("egress") or []),
-    ]
-
-
-def _admits(peers: list[Object], fleet: Iterable[Mapping[str, str]], namespace: str) -> bool:
-    """Returns whether the peers include a pod of the fleet."""
+def _admits(peers: list[Object] | None, fleet: Iterable[Mapping[str, str]], namespace: str) -> bool:
+    """Returns whether the peers of a rule include a pod of the fleet. No peers stand for all."""
     if not peers:
         return True
     for peer in peers:

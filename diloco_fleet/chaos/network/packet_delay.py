@@ -19,15 +19,16 @@ import signal
 import sys
 import time
 from collections import deque
-from collections.abc import Iterable
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable
+from functools import partial
+from itertools import product
 from pathlib import Path
 from typing import Final
 
 from decoupled_diloco import presence
 from decoupled_diloco.errors import DilocoError
 from diloco_fleet.chaos.host import Host
-from diloco_fleet.chaos.network.packet_queue import PacketQueue
+from diloco_fleet.chaos.network.packet_queue import PacketQueue, encode_accept_up_to, encode_drop
 
 READY: Final = "ready"
 """The line printed after the queue number, once the rules are in place."""
@@ -67,48 +68,30 @@ class DelayLine:
         return max(self._held[0][0] - now_s, 0.0) if self._held else None
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Rule:
-    """A rule that hands packets of a link to a queue.
-
-    Attributes:
-        program: iptables or ip6tables.
-        chain: the chain that holds the rule.
-        match: the arguments that select packets.
-        queue: the queue number. Packets pass if the queue has no listener.
-    """
-
-    program: str
-    chain: str
-    match: tuple[str, ...]
-    queue: int
-
-    def command(self, action: str) -> list[str]:
-        """The command that appends (``--append``), checks or deletes exactly this rule."""
-        where = (self.program, "--wait", str(_LOCK_S), "--table", "mangle", action, self.chain)
-        bridged = ("-m", "physdev", "--physdev-is-bridged", *self.match)
-        target = ("-j", "NFQUEUE", "--queue-num", str(self.queue), "--queue-bypass")
-        return [*where, *bridged, *target]
+Rule = Callable[[str], list[str]]
+"""Returns the command that appends (``--append``), checks or deletes exactly one rule."""
 
 
 def make_rules(queue: int, devices: Iterable[str], *, both: bool, ipv6: bool) -> list[Rule]:
-    """Returns the rules for traffic between containers.
+    """Returns the rules that hand the traffic between containers to a queue.
 
     Args:
-        queue: the queue number.
+        queue: the queue number. Packets pass if the queue has no listener.
         devices: the host ends of the containers' links.
         both: whether to match incoming as well as outgoing packets.
         ipv6: whether to add rules for IPv6.
     """
+
+    def command(program: str, device: str, chain: str, action: str) -> list[str]:
+        where = (program, "--wait", str(_LOCK_S), "--table", "mangle", action, chain)
+        bridged = ("-m", "physdev", "--physdev-is-bridged", chains[chain], device)
+        return [*where, *bridged, "-j", "NFQUEUE", "--queue-num", str(queue), "--queue-bypass"]
+
     # Each direction uses its own chain. An accepted packet skips the rest of its chain, and must
     # not skip the rules of the receiving container.
     chains = {"FORWARD": "--physdev-in"} | ({"POSTROUTING": "--physdev-out"} if both else {})
-    return [
-        Rule(program=program, chain=chain, match=(flag, device), queue=queue)
-        for program in ((_IPV4, _IPV6) if ipv6 else (_IPV4,))
-        for device in devices
-        for chain, flag in chains.items()
-    ]
+    programs = (_IPV4, _IPV6) if ipv6 else (_IPV4,)
+    return [partial(command, *each) for each in product(programs, devices, chains)]
 
 
 def remove_rules(host: Host, rules: Iterable[Rule]) -> None:
@@ -119,10 +102,10 @@ def remove_rules(host: Host, rules: Iterable[Rule]) -> None:
     """
     for rule in rules:
         try:
-            host.run(*rule.command("--check"))
+            host.run(*rule("--check"))
         except DilocoError:
             continue
-        host.run(*rule.command("--delete"))
+        host.run(*rule("--delete"))
 
 
 def refusal(host: Host) -> str:
@@ -136,7 +119,7 @@ def refusal(host: Host) -> str:
         return "bridged packets pass no rule; set net.bridge.bridge-nf-call-iptables=1"
     lacking = "the host has no NFQUEUE or no physdev for iptables: "
     for rule in make_rules(_QUEUES[0], ["probe"], both=True, ipv6=False):
-        if why := host.trial(*rule.command("--append"), lacking=lacking):
+        if why := host.trial(*rule("--append"), lacking=lacking):
             return why
     try:
         with bind(random.choice(_QUEUES)):
@@ -170,7 +153,7 @@ def main(line: str, links: str) -> None:
             print(queue.number, flush=True)  # noqa: T201
             rules += make_rules(queue.number, **json.loads(links))
             for rule in rules:
-                host.run(*rule.command("--append"))
+                host.run(*rule("--append"))
             print(READY, flush=True)  # noqa: T201
             _serve(queue, DelayLine(**json.loads(line)))
     except DilocoError as error:
@@ -193,14 +176,14 @@ def _serve(queue: PacketQueue, line: DelayLine) -> None:
             now_s = time.monotonic()
             for packet in queue.arrived() if ready else []:
                 if not line.take(packet, now_s, random.random()):
-                    queue.drop(packet)
+                    queue.send(encode_drop(queue.number, packet))
             if (last := line.due(now_s)) is not None:
-                queue.accept_up_to(last)
+                queue.send(encode_accept_up_to(queue.number, last))
     finally:
         for packet in queue.arrived():
             line.take(packet, time.monotonic(), 1.0)
         if (last := line.due(math.inf)) is not None:
-            queue.accept_up_to(last)
+            queue.send(encode_accept_up_to(queue.number, last))
 
 
 if __name__ == "__main__":

@@ -165,14 +165,6 @@ class PacketQueue(socket.socket):
                 found += self._receive()
         return found
 
-    def accept_up_to(self, packet: int) -> None:
-        """Accepts a packet and all earlier ones."""
-        self.send(encode_accept_up_to(self.number, packet))
-
-    def drop(self, packet: int) -> None:
-        """Drops a packet."""
-        self.send(encode_drop(self.number, packet))
-
     def _set_up(self) -> None:
         self.settimeout(_ANSWER_S)
         try:

@@ -14,7 +14,6 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -34,13 +33,12 @@ from diloco_fleet.chaos.schedule import draw_schedule
 from diloco_fleet.chaos.targets import REST, SHARD, is_learner, is_relay, role_of
 from diloco_fleet.chaos.undo import ActiveFault
 from diloco_fleet.chaos.watch import Watch
-from diloco_fleet.local.journal import FleetJournal
 from diloco_fleet.local.plan import Plan, check_machine, make_plan
 from diloco_fleet.local.prepare import new_run, with_corpus, write_run
 from diloco_fleet.local.process import RestartPolicy
 from diloco_fleet.local.settings import SECTIONS, TRAINER_ONLY, Resolved, resolve
 from diloco_fleet.local.standby import REDIS, find_redis_server, write_standby
-from diloco_fleet.local.supervisor import Bounds, Supervisor, describe_log_tail
+from diloco_fleet.local.supervisor import Bounds, FleetJournal, Supervisor
 from diloco_fleet.local.user_command import describe_command
 from diloco_fleet.report.records import RunMetrics, last_step
 from diloco_fleet.run_files import (
@@ -267,7 +265,7 @@ class ProcessInjector(LocalInjector):
     def _supervise(self) -> None:
         try:
             outcome = self._supervisor.run(lambda: None)
-            for line in describe_log_tail(outcome):
+            for line in outcome.describe_log_tail():
                 self._journal.warn(line)
             self._outcome = outcome.name
             self._why_ended = outcome.error.message if outcome.error else f"run {outcome.name}"
@@ -291,7 +289,7 @@ class ProcessInjector(LocalInjector):
 
     def metrics(self) -> RunMetrics:
         """See `Injector.metrics`."""
-        return with_true_times(super().metrics(), self._points.skews())
+        return with_true_times(super().metrics(), self._points.skews)
 
     def _inject(self, action: Begin, active: ActiveFault) -> None:
         fault = action.fault
@@ -304,8 +302,7 @@ class ProcessInjector(LocalInjector):
                 self._points.hang_disk(name, self._store_of(name), active.keep)
         elif fault.offset_s is not None:
             for name in action.groups[0]:
-                active.keep(partial(self._points.set_clock_right, name))
-                self._points.set_clock_wrong(name, fault.offset_s)
+                self._points.skew_clock(name, fault.offset_s, active.keep)
         else:
             super()._inject(action, active)
 

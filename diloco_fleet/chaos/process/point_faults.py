@@ -51,8 +51,8 @@ class PointFaults:
         self._disks = folder / "disks"
         self._is_needed = any(fault.is_scripted for fault in scenario.faults)
         self._has_hangs = any(fault.fault is FaultKind.DISK_HANG for fault in scenario.faults)
-        self._since: dict[str, tuple[float, float]] = {}
-        self._skews: list[Skew] = []
+        self.skews: list[Skew] = []
+        """The intervals of clock skew that have ended."""
         self._faults = [
             PointFault(
                 name=str(injection.number),
@@ -89,29 +89,20 @@ class PointFaults:
         found = [json.loads(line) for line in lines if line.endswith("}")]
         return {int(entry["name"]): str(entry["process"]) for entry in found}
 
-    def set_clock_wrong(self, process: str, offset_s: float) -> None:
-        """Offsets a process's wall clock."""
-        self._since[process] = (time.time(), offset_s)
-        write_file(self._clocks / process, repr(offset_s))
-
-    def set_clock_right(self, process: str) -> None:
-        """Removes the offset from a process's wall clock."""
-        (self._clocks / process).unlink(missing_ok=True)
-        if process in self._since:
-            begin, offset_s = self._since.pop(process)
-            self._skews.append(Skew(process, offset_s, begin, time.time()))
+    def skew_clock(self, process: str, offset_s: float, keep: Keep) -> None:
+        """Offsets a process's wall clock, until that is undone."""
+        file = self._clocks / process
+        begin = time.time()
+        # Undo actions run in reverse, so the interval is recorded after the clock is right.
+        keep(lambda: self.skews.append(Skew(process, offset_s, begin, time.time())))
+        keep(partial(file.unlink, missing_ok=True))
+        write_file(file, repr(offset_s))
 
     def hang_disk(self, process: str, folder: Path, keep: Keep) -> None:
         """Makes a process wait whenever it opens a file in a folder, until that is undone."""
         link = self._disks / process
         keep(partial(link.unlink, missing_ok=True))
         link.symlink_to(folder.resolve())
-
-    def skews(self) -> tuple[Skew, ...]:
-        """Returns all intervals of clock skew so far."""
-        now = time.time()
-        wrong = [Skew(name, by_s, begin, now) for name, (begin, by_s) in self._since.items()]
-        return (*self._skews, *wrong)
 
 
 def with_true_times(metrics: RunMetrics, skews: Sequence[Skew]) -> RunMetrics:

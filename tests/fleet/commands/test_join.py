@@ -85,7 +85,6 @@ async def test_the_launcher_is_restarted_while_that_can_help(
         return left.pop(0)
 
     monkeypatch.setattr(join_command._Restarts, "_run_once", run_once)
-    monkeypatch.setattr(join_command.signal, "signal", lambda *_: None)
     monkeypatch.setattr("diloco_fleet.local.process._BACKOFF_FIRST_S", 0.0)
     assert join_command._Restarts({}, journal, is_island=False).run() == expected
     assert not left

@@ -9,6 +9,7 @@ import pytest
 
 from diloco_fleet.commands import run as run_module
 from diloco_fleet.local.settings import resolve
+from diloco_fleet.local.signals import on_stop_signals
 from diloco_fleet.run_files import RunFiles
 from diloco_fleet.view.screen import LineScreen
 from tests.support.fleet.command_line import diloco
@@ -43,13 +44,14 @@ def test_interrupted_report_still_shows_the_run_as_complete(
 
 
 @pytest.mark.parametrize(
-    ("inherited", "expected"), [(signal.SIG_DFL, ["drain", "stop"]), (signal.SIG_IGN, ["stop"])]
+    ("inherited", "expected"),
+    [(signal.SIG_DFL, ["SIGHUP", "SIGTERM"]), (signal.SIG_IGN, ["SIGTERM"])],
 )
-def test_a_hangup_drains_the_fleet_except_under_nohup(inherited, expected) -> None:
+def test_a_hangup_is_a_stop_request_except_under_nohup(inherited, expected) -> None:
     asked: list[str] = []
     before = signal.signal(signal.SIGHUP, inherited)
     try:
-        with run_module._stop_signals(lambda: asked.append("stop"), lambda: asked.append("drain")):
+        with on_stop_signals(lambda number: asked.append(number.name)):
             signal.raise_signal(signal.SIGHUP)
             signal.raise_signal(signal.SIGTERM)
     finally:

@@ -14,10 +14,9 @@ import pytest
 from benchmarks.harness.polling import wait_for
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.telemetry.segments import move_to_segment, segments_of
-from diloco_fleet.local.journal import FleetJournal
 from diloco_fleet.local.plan import Plan
 from diloco_fleet.local.process import Process, RestartPolicy, State
-from diloco_fleet.local.supervisor import Bounds, Supervisor
+from diloco_fleet.local.supervisor import Bounds, FleetJournal, Supervisor
 from diloco_fleet.run_files import read_fleet
 from learner_client.launcher.attempt import Attempt, AttemptProgress
 from tests.support.fleet.shell_fleet import SERVES, ShellFleet, gone, once
@@ -43,7 +42,8 @@ def fleet(tmp_path):
 
 
 def command(fleet, name, script):
-    return dataclasses.replace(fleet.spec(name, script), journal=fleet.files.metrics_of(name))
+    journal = fleet.files.metrics_of(name)
+    return dataclasses.replace(fleet.spec(name, script), journal=journal, is_user_command=True)
 
 
 def supervise(

@@ -288,3 +288,14 @@ def test_a_synchronizer_that_cannot_import_shows_why_and_fails_the_run(fleet: Sh
     [death] = [line for line in fleet.said if "synchronizer died" in line]
     assert mentions(death, error, "synchronizer.log")
     assert error in str(outcome.error)
+
+
+def test_two_hangups_drain_the_fleet_and_do_not_kill_it(fleet: ShellFleet) -> None:
+    supervisor = fleet.supervisor([SERVES], evaluator=SERVES)
+
+    def hang_up() -> None:
+        if fleet.up("learner-0", "evaluator", "synchronizer"):
+            supervisor.request_stop(signal.SIGHUP)
+            supervisor.request_stop(signal.SIGHUP)
+
+    assert supervisor.run(hang_up).name == "drained"

@@ -294,7 +294,7 @@ class FakeHold:
         self._shaped, self._container, self._fault = host.shaped, container, fault
         self._devices = devices
 
-    def begin(self) -> None:
+    def wait(self) -> None:
         figure = self._fault.delay_s if self._fault.share is None else self._fault.share
         protocols = "46" if self._container.ipv6 else "4"
         for device in self._devices:

@@ -5,11 +5,10 @@ import os
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
-from diloco_fleet.local.journal import FleetJournal
 from diloco_fleet.local.plan import Plan
 from diloco_fleet.local.process import ProcessSpec, Restart, RestartPolicy
 from diloco_fleet.local.standby import RedisPlan
-from diloco_fleet.local.supervisor import Bounds, RunOutcome, Supervisor
+from diloco_fleet.local.supervisor import Bounds, FleetJournal, RunOutcome, Supervisor
 from diloco_fleet.run_files import RunFiles, is_synchronizer, read_fleet, shard_name
 
 SERVES = 'trap "echo {name} >> order; exit 143" TERM; touch {name}.up; while :; do sleep 0.02; done'

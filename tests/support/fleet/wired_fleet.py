@@ -11,13 +11,12 @@ from pathlib import Path
 from benchmarks.harness.process import environment
 from diloco_fleet.chaos.network.proxy import ProxiedLink, Proxies, Way
 from diloco_fleet.chaos.process.wiring import Wiring
-from diloco_fleet.local.journal import FleetJournal
 from diloco_fleet.local.plan import Plan, make_plan
 from diloco_fleet.local.prepare import with_corpus, write_run
 from diloco_fleet.local.process import RestartPolicy
 from diloco_fleet.local.settings import resolve
 from diloco_fleet.local.standby import write_standby
-from diloco_fleet.local.supervisor import Bounds, RunOutcome, Supervisor
+from diloco_fleet.local.supervisor import Bounds, FleetJournal, RunOutcome, Supervisor
 from diloco_fleet.run_files import FLEET, RunFiles
 from tests.support.fleet.fault_script import FaultScript
 from tests.support.fleet.view import PATIENCE_S, FleetView

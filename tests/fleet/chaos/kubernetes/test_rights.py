@@ -13,7 +13,7 @@ from diloco_fleet.admin.kubernetes.cluster import Cluster, Object
 from diloco_fleet.chaos.injector import refuse_impossible
 from diloco_fleet.chaos.kubernetes.injector import KubernetesInjector
 from diloco_fleet.chaos.kubernetes.lease import LEASE, clear_up, lock_namespace
-from diloco_fleet.chaos.kubernetes.nodes import drain
+from diloco_fleet.chaos.kubernetes.pods import drain
 from diloco_fleet.chaos.scenario import Fault, FaultKind
 from diloco_fleet.chaos.scenario_file import ON_FILES, SHIPPED, load_scenario
 from diloco_fleet.chaos.undo import ActiveFault

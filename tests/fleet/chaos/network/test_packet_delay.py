@@ -3,6 +3,7 @@
 import math
 import struct
 from collections.abc import Sequence
+from operator import itemgetter
 from pathlib import Path
 from typing import Any
 
@@ -155,14 +156,14 @@ class Recording(Host):
 def test_rules_stand_where_a_bridge_passes_packets_on() -> None:
     """Each direction has its own chain, because one packet may be subject to two faults."""
     rules = make_rules(77, ["veth1"], both=True, ipv6=False)
-    assert [" ".join(rule.command("--append")) for rule in rules] == [
+    assert [" ".join(rule("--append")) for rule in rules] == [
         "iptables --wait 10 --table mangle --append FORWARD -m physdev --physdev-is-bridged "
         "--physdev-in veth1 -j NFQUEUE --queue-num 77 --queue-bypass",
         "iptables --wait 10 --table mangle --append POSTROUTING -m physdev --physdev-is-bridged "
         "--physdev-out veth1 -j NFQUEUE --queue-num 77 --queue-bypass",
     ]
     one_way = make_rules(77, ["veth1", "veth2"], both=False, ipv6=True)
-    assert [(rule.program, rule.chain, rule.match[1]) for rule in one_way] == [
+    assert [itemgetter(0, 6, 11)(rule("--append")) for rule in one_way] == [
         ("iptables", "FORWARD", "veth1"), ("iptables", "FORWARD", "veth2"),
         ("ip6tables", "FORWARD", "veth1"), ("ip6tables", "FORWARD", "veth2"),
     ]  # fmt: skip

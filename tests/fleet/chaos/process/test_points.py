@@ -79,20 +79,22 @@ def test_a_wall_clock_is_wrong_for_one_process_and_a_while(
     path = tmp_path / "learner-1.jsonl"
     journal = Journal(path)
     journal.write("start")
-    points.set_clock_wrong("learner-0", 60.0)
-    points.set_clock_wrong("learner-1", -3600.0)
+    ahead, behind = ActiveFault(), ActiveFault()
+    points.skew_clock("learner-0", 60.0, ahead.keep)
+    points.skew_clock("learner-1", -3600.0, behind.keep)
     now[0] = 1001.0
     journal.write("start")
-    points.set_clock_right("learner-1")
+    behind.undo()
     now[0] = 1002.0
     journal.write("start")
     journal.close()
     times = [mark.time for mark in parse_metrics({"l": path.read_text()}).marks["l"]]
     assert times == [1000.0, -2599.0, 1002.0]
-    assert points.skews() == (
+    ahead.undo()
+    behind.undo()
+    assert tuple(points.skews) == (
         Skew("learner-1", -3600.0, 1000.0, 1001.0), Skew("learner-0", 60.0, 1000.0, 1002.0),
     )  # fmt: skip
-    points.set_clock_right("learner-1")
 
 
 def test_a_script_without_clocks_leaves_them_alone() -> None:
