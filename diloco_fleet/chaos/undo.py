@@ -11,10 +11,7 @@ from dataclasses import dataclass, field
 from decoupled_diloco.errors import DilocoError, Reason
 from diloco_fleet.chaos.sample import Sample
 
-Undoing = Callable[[], object]
-"""Undoes one change. It is retried if it fails."""
-
-Keep = Callable[[Undoing], None]
+Keep = Callable[[Callable[[], object]], None]
 """Registers an undo action before the change is made."""
 
 
@@ -31,9 +28,9 @@ class ActiveFault:
     upkeep: list[Callable[[], object]] = field(default_factory=list)
     watchers: list[Callable[[Sample], None]] = field(default_factory=list)
     checks: list[Callable[[], str]] = field(default_factory=list)
-    _undoings: list[Undoing] = field(default_factory=list)
+    _undoings: list[Callable[[], object]] = field(default_factory=list)
 
-    def keep(self, undoing: Undoing) -> None:
+    def keep(self, undoing: Callable[[], object]) -> None:
         """Registers an undo action. Call this before making the change."""
         self._undoings.append(undoing)
 

@@ -4,8 +4,8 @@ import os
 import shlex
 import signal
 import sys
-from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager
+from collections.abc import Callable
+from contextlib import ExitStack, closing
 from functools import partial
 from pathlib import Path
 from typing import Any, cast
@@ -216,16 +216,16 @@ def command(
         raise UsageError(
             Reason.CONFIG_CONFLICT, "--skip-data applies to a restore; also give --snapshot"
         )
-    if resume:
-        prepared = _resume(config, run_dir, flags)
-    else:
-        prepared = _begin(config, run_dir, flags, source, snapshot)
-    with prepared as (files, settings):
-        given = settings
-        if snapshot is not None and not resume and source is None:
-            given, source = source_of_new_run(settings)
-        if resume and snapshot is None and has_ended(files, given):
-            return _nothing_to_resume(files, given)
+    with ExitStack() as stack:  # A new run directory is removed if its preparation fails.
+        if resume:
+            files, given = _resume(config, run_dir, flags)
+            if snapshot is None and has_ended(files, given):
+                return _nothing_to_resume(files, given)
+        else:
+            given = _resolve_new(config, flags, source, snapshot)
+            files = stack.enter_context(new_run(run_dir or RUNS_FOLDER / given.run.value.run_id))
+            if snapshot is not None and source is None:
+                given, source = source_of_new_run(given)
         with importing():  # Torch counts the GPUs.
             check_machine(given, os.environ)
         if redis := given.fleet.value.redis:
@@ -262,34 +262,25 @@ def _restore(
     resume_from(files, run_id, snapshot, click.echo, snapshots=fleet.snapshots, skip_data=skip_data)
 
 
-@contextmanager
-def _begin(
-    config: Path | None,
-    run_dir: Path | None,
-    flags: dict[str, object],
-    parent: Path | Url | None,
-    snapshot: str | None,
-) -> Iterator[tuple[RunFiles, Resolved]]:
-    """Resolves the settings and creates the run directory; undone if the body fails."""
-    run_id = new_run_id()
+def _resolve_new(
+    config: Path | None, flags: dict[str, object], parent: Path | Url | None, snapshot: str | None
+) -> Resolved:
+    """Resolves the settings of a new run, which may begin at a snapshot."""
     if isinstance(parent, Path) and presence.is_file(RunFiles(parent).config):
         _keep_command(RunFiles(parent), flags)
-        resolved = resolve_branch(flags, config, RunFiles(parent), run_id)
-    else:
-        load = partial(resolve, flags, os.environ, config, default_run_id=run_id)
-        resolved = load()
-        if snapshot is not None:
-            begun = begun_at(parent or resolved.fleet.value.snapshots, snapshot)
-            resolved = load(begun=recipe_of_branch(begun) if parent else begun)
-            resolved = resolved.leave_open("data_mode")  # The snapshot's record shows it.
-    with new_run(run_dir or RUNS_FOLDER / resolved.run.value.run_id) as files:
-        yield files, resolved
+        return resolve_branch(flags, config, RunFiles(parent), new_run_id())
+    load = partial(resolve, flags, os.environ, config, default_run_id=new_run_id())
+    resolved = load()
+    if snapshot is None:
+        return resolved
+    begun = begun_at(parent or resolved.fleet.value.snapshots, snapshot)
+    resolved = load(begun=recipe_of_branch(begun) if parent else begun)
+    return resolved.leave_open("data_mode")  # The snapshot's record shows it.
 
 
-@contextmanager
 def _resume(
     config: Path | None, run_dir: Path | None, flags: dict[str, object]
-) -> Iterator[tuple[RunFiles, Resolved]]:
+) -> tuple[RunFiles, Resolved]:
     """Finds the run directory and loads its settings; those that are given override them."""
     name = flags.pop("run_id")
     if run_dir is None and name is None:
@@ -302,7 +293,7 @@ def _resume(
         raise occupied_error(RunFiles(root))
     files = existing_run(root)
     _keep_command(files, flags)
-    yield files, resolve_resumed(flags, os.environ, config, files.config)
+    return files, resolve_resumed(flags, os.environ, config, files.config)
 
 
 def _keep_command(files: RunFiles, flags: dict[str, object]) -> None:

@@ -17,11 +17,11 @@ from decoupled_diloco.config.fields import with_unit
 from decoupled_diloco.config.spellings import TIME
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.settings import RunSettings
-from diloco_fleet.planning.availability import Availability
 from diloco_fleet.planning.baselines import BASELINES
 from diloco_fleet.planning.model import COUNT, RATE, FleetModel
 from diloco_fleet.planning.options import fleet_options, load_fleet
 from diloco_fleet.planning.simulate import Mode, ScaleOutcome, simulate
+from diloco_fleet.planning.timeline import Availability
 from synchronizer_server.tape.levels import TAPE_LEVELS
 from synchronizer_server.tape.reader import Tape
 from synchronizer_server.tape.synthetic import SyntheticTape

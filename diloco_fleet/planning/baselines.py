@@ -16,10 +16,9 @@ from typing import Final
 import numpy as np
 
 from decoupled_diloco.settings import RunSettings
-from diloco_fleet.planning.availability import Availability, summarize
 from diloco_fleet.planning.model import FleetModel
 from diloco_fleet.planning.outages import stretches
-from diloco_fleet.planning.timeline import StepClock, StepTimes, source
+from diloco_fleet.planning.timeline import Availability, StepClock, StepTimes, source, summarize
 
 _BACKWARD_SHARE: Final = 2 / 3
 

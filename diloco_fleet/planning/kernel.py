@@ -53,8 +53,8 @@ class Kernel:
         else:
             bisect.insort(due, event, key=_RANK)
 
-    def run(self, until: float, done: Callable[[], bool] | None = None) -> bool:
-        """Lets time pass; returns whether ``done`` came true."""
+    def run(self, until: float, done: Callable[[], bool] | None = None) -> None:
+        """Lets time pass, unless ``done`` comes true earlier."""
         instants = self._instants
         while instants and (at := instants[0]) <= until:
             self.now = at
@@ -65,9 +65,8 @@ class Kernel:
             self.num_events += 1
             what(argument)
             if done is not None and done():
-                return True
+                return
         self.now = max(self.now, until)
-        return False
 
 
 class Pipe:

@@ -19,14 +19,13 @@ from decoupled_diloco.recipes import (
 from decoupled_diloco.rpc.extra_connections import connections_for
 from decoupled_diloco.rpc.stripes import MAX_STRIPED_SIBLINGS, MIN_STRIPED_BYTES, SEND_BUFFER_BYTES
 from decoupled_diloco.settings import RunSettings
-from diloco_fleet.planning.availability import measure_availability
 from diloco_fleet.planning.exact import usual_recovery_s
 from diloco_fleet.planning.model import CODEC_BITS, MOST_OF_LINK, FleetModel
 from diloco_fleet.planning.ranks import Hosts, RankLoad, size_rank
 from diloco_fleet.planning.simulate import MOST_STEPS_OF_ONE, check_run, make_timelines, simulate
 from diloco_fleet.planning.site_shards import hub_traffic
 from diloco_fleet.planning.sizing import Hub, size_hub, with_scavenged
-from diloco_fleet.planning.timeline import Interval, Timeline
+from diloco_fleet.planning.timeline import Interval, Timeline, measure_availability
 from synchronizer_server.capacity import costs
 from synchronizer_server.core.spans import longest_span
 from synchronizer_server.merge.flattening import may_skip_flattening

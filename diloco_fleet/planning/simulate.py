@@ -9,7 +9,6 @@ import numpy as np
 
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.settings import RunSettings
-from diloco_fleet.planning.availability import Availability, measure_availability
 from diloco_fleet.planning.exact import Hub, SimulatedLearner
 from diloco_fleet.planning.kernel import Kernel
 from diloco_fleet.planning.model import PARAMETER_BITS, FleetModel
@@ -21,7 +20,12 @@ from diloco_fleet.planning.skipping import (
     skip_rounds,
     tally,
 )
-from diloco_fleet.planning.timeline import Timeline, make_timeline
+from diloco_fleet.planning.timeline import (
+    Availability,
+    Timeline,
+    make_timeline,
+    measure_availability,
+)
 
 if TYPE_CHECKING:
     from synchronizer_server.tape.synthetic import SyntheticTape

@@ -11,11 +11,10 @@ from hypothesis import strategies as st
 
 from decoupled_diloco.config.spellings import DAY_S
 from decoupled_diloco.errors import Reason, UsageError
-from diloco_fleet.planning.availability import Availability, measure_availability
 from diloco_fleet.planning.model import FleetModel
 from diloco_fleet.planning.outages import Stretch, draw_away_s, stretches
 from diloco_fleet.planning.simulate import make_timelines
-from diloco_fleet.planning.timeline import StepClock, StepTimes
+from diloco_fleet.planning.timeline import Availability, StepClock, StepTimes, measure_availability
 
 
 def model(**changes: Any) -> FleetModel:

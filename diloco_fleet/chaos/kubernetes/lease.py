@@ -13,11 +13,12 @@ import socket
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from datetime import UTC, datetime
 from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.threads import run_beside
 from diloco_fleet.admin.kubernetes.cluster import Cluster, Object, labels_of, name_of
 from diloco_fleet.admin.kubernetes.kubectl import ConflictError
 from diloco_fleet.chaos.kubernetes.filters import remove_filter, running_filters
@@ -53,8 +54,8 @@ def lock_namespace(
         DilocoError: the cluster is unreachable, or the cleanup failed.
     """
     holder = f"{socket.gethostname()}-{os.getpid()}-{secrets.token_hex(4)}"
-    lease = _acquire(cluster, holder, echo, sleep)
-    with _Renewal(cluster, lease, lost):
+    held = _HeldLease(cluster, _acquire(cluster, holder, echo, sleep), lost)
+    with closing(held), run_beside(held.renew, "lease"), run_beside(held.watch, "expiry"):
         clear_up(cluster, echo)
         yield
 
@@ -138,8 +139,8 @@ def _renewed(lease: Object) -> Object:
     return lease
 
 
-class _Renewal:
-    """Renews a Lease in a background thread, and releases it at the end.
+class _HeldLease:
+    """A Lease that one thread renews.
 
     A second thread checks for expiry, because retries against an unreachable cluster can take
     longer than the Lease lasts.
@@ -150,27 +151,16 @@ class _Renewal:
         self._lease = lease
         self._lost = lost
         self._renewed_s = time.monotonic()
-        self._stop = threading.Event()
-        self._threads = [
-            threading.Thread(target=work, name=f"chaos-lease-{name}", daemon=True)
-            for name, work in (("renewal", self._renew), ("watch", self._watch))
-        ]
+        self._is_lost = False
 
-    def __enter__(self) -> None:
-        for thread in self._threads:
-            thread.start()
-
-    def __exit__(self, *_: object) -> None:
-        """Stops both threads and deletes the Lease if we still hold it."""
-        self._stop.set()
-        for thread in self._threads:
-            thread.join()
+    def close(self) -> None:
+        """Deletes the Lease if we still hold it."""
         unchanged = {key: self._lease["metadata"][key] for key in ("uid", "resourceVersion")}
         with suppress(DilocoError):
             self._cluster.call("DELETE", _PATH, {"preconditions": unchanged})
 
-    def _renew(self) -> None:
-        while not self._stop.wait(_RENEW_S):
+    def renew(self, stop: threading.Event) -> None:
+        while not stop.wait(_RENEW_S) and not self._is_lost:
             asked_s = time.monotonic()
             try:
                 self._lease = self._renewed_one()
@@ -191,12 +181,12 @@ class _Renewal:
                 raise
             return found
 
-    def _watch(self) -> None:
-        while not self._stop.wait(_LOOK_S):
+    def watch(self, stop: threading.Event) -> None:
+        while not stop.wait(_LOOK_S):
             if time.monotonic() - self._renewed_s > _LASTS_S - _RENEW_S:
                 self._report_loss()
 
     def _report_loss(self) -> None:
-        if not self._stop.is_set():
-            self._stop.set()
+        if not self._is_lost:
+            self._is_lost = True
             self._lost(f"loss of Lease {LEASE}")

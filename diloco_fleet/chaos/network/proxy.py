@@ -266,27 +266,28 @@ class ProxiedLink:
 
     async def _carry(self, client: socket.socket) -> None:
         """Relays one connection until both directions end. A reset is passed on."""
-        server: socket.socket | None = None
-        ended = False
+        ends = [client]
+        close: Callable[[socket.socket], None] = _reset
         try:
             _prepare(client)
             if not await self._admits(client):
                 return
             # A partitioned target must not see new connections either.
             await self.ways[Way.UP].until_open()
-            server = await _connect(self._target)
+            host, port = self._target
+            server = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET)
+            ends.append(server)
+            _prepare(server)
+            await asyncio.get_running_loop().sock_connect(server, (host, port))
             async with asyncio.TaskGroup() as group:
                 group.create_task(_pipe(client, server, self.ways[Way.UP]))
                 group.create_task(_pipe(server, client, self.ways[Way.DOWN]))
-            ended = True
+            close = socket.socket.close
         except* OSError:
             pass  # one end broke: so does the other one, below
         finally:
-            if ended and server is not None:
-                client.close()
-                server.close()
-            else:
-                _reset(client, server)
+            for end in ends:
+                close(end)
 
 
 def _prepare(end: socket.socket) -> None:
@@ -294,25 +295,11 @@ def _prepare(end: socket.socket) -> None:
     end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 
 
-async def _connect(target: Address) -> socket.socket:
-    family = socket.AF_INET6 if ":" in target.host else socket.AF_INET
-    end = socket.socket(family, socket.SOCK_STREAM)
-    try:
-        _prepare(end)
-        await asyncio.get_running_loop().sock_connect(end, (target.host, target.port))
-    except BaseException:
-        _reset(end)  # the target may have taken it already
-        raise
-    return end
-
-
-def _reset(*ends: socket.socket | None) -> None:
-    """Closes sockets so that the other side gets a reset and not the end of a stream."""
-    for end in ends:
-        if end is not None:
-            with contextlib.suppress(OSError):
-                end.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET)
-            end.close()
+def _reset(end: socket.socket) -> None:
+    """Closes a socket so that the other side gets a reset and not the end of a stream."""
+    with contextlib.suppress(OSError):
+        end.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET)
+    end.close()
 
 
 class Proxies:

@@ -71,19 +71,17 @@ class Disks:
         Raises:
             DilocoError: STORAGE_FAILED for the first failure.
         """
-        failures: list[DilocoError | OSError] = []
+        failures = []
         for folder in tuple(self._folders):
             try:
                 self._keep(folder)
-            except (DilocoError, OSError) as error:
-                failures.append(error)
-            else:
                 self._folders.remove(folder)
-        for failure in failures:
-            if isinstance(failure, DilocoError):
-                raise failure
-            why = f"cannot save the content of a temporary disk: {failure}"
-            raise DilocoError(Reason.STORAGE_FAILED, why) from failure
+            except DilocoError as error:
+                failures.append(error.message)
+            except OSError as error:
+                failures.append(f"cannot save the content of a temporary disk: {error}")
+        if failures:
+            raise DilocoError(Reason.STORAGE_FAILED, failures[0])
 
     def _keep(self, folder: Path) -> None:
         copy = folder.with_name(f"{folder.name}.copy")
