@@ -9,7 +9,7 @@ from functools import partial
 from decoupled_diloco.codecs import Payload
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import MAX_SHARDS, Layout, Range, Share
-from decoupled_diloco.rpc.range_updates import RangeUpdate, range_request
+from decoupled_diloco.rpc.range_updates import range_request
 from decoupled_diloco.rpc.wire import malformed, version_from
 from decoupled_diloco.security.identity import relay_id
 from decoupled_diloco.settings import RunSettings
@@ -158,30 +158,30 @@ class Session(Obeying):
     # -- sums -------------------------------------------------------------------------------------
 
     def _sum(self, number: int, order: shard_pb2.SumRanges) -> None:
-        name = order.name
         inbox = self.inbox(order.name.shard)
+        fragment = order.name.fragment
         pushes = [inbox.valid(x.push) for x in order.pushes]
-        if not pushes or any(x.key.fragment != name.fragment for x, _ in pushes):
+        if not pushes or any(x.key.fragment != fragment for x, _ in pushes):
             raise malformed("the leader asked for a sum of nothing, or of different fragments")
 
         def compute() -> tuple[types_pb2.Encoding, Payload]:
-            merger = inbox.merger
-            fragment = name.fragment
-            norms = [merger.norms_from(fragment, x.squares.values) for x in order.pushes]
+            norms = [inbox.merger.norms_from(fragment, x.squares.values) for x in order.pushes]
             weights = [x.weight for x in order.pushes]
-            total = merger.site_sum(fragment, [vector for _, vector in pushes], weights, norms)
-            codec = pushes[0][0].encoding.codec
-            return encode(total, codec, compress=order.compress)
+            total = inbox.merger.site_sum(fragment, [x for _, x in pushes], weights, norms)
+            return encode(total, pushes[0][0].encoding.codec, compress=order.compress)
 
-        self._sums[number] = self._spawn(self._send(number, name, compute))
+        async def send() -> None:
+            await self._send(number, order.name, *await self.runner.submit(compute))
+
+        self._sums[number] = self._spawn(send())
 
     async def _send(
         self,
         number: int,
         name: shard_pb2.ExpectRange,
-        compute: Callable[[], tuple[types_pb2.Encoding, Payload]],
+        encoding: types_pb2.Encoding,
+        payload: Payload,
     ) -> None:
-        encoding, payload = await self.runner.submit(compute)
         self._outbox.put_nowait(shard_pb2.ControlResponse(number=number, encoding=encoding))
         header = pb.PushHeader(
             learner_id=name.learner_id,
@@ -210,24 +210,20 @@ class Session(Obeying):
         assert self.assignment is not None, "`share` has given the range"
         request = range_request(relay_id(self.hello.site), fragment, part.shard, held, result)
         request.incarnation.number = request.incarnation.term = 1  # An observer would have none.
-        header = pb.UpdateHeader(shard_addresses=self.assignment.shard_addresses)
-        if (fetched := await self.routes.fetch(header, request, [part])) is None:
+        announced = pb.UpdateHeader(shard_addresses=self.assignment.shard_addresses)
+        if (fetched := await self.routes.fetch(announced, request, [part])) is None:
             raise DilocoError(Reason.STALE_BASE, f"the leader has a later version than {result}")
         self._num_fetched += fetched[0].num_bytes
-        return _updates_in(fetched[0], fragment)
-
-
-def _updates_in(fetched: RangeUpdate, fragment: int) -> list[Update]:
-    return [
-        Update(
-            fragment=fragment,
-            base=None if fetched.is_full else version_from(header.base),
-            result=version_from(header.result),
-            codec=header.encoding.codec,
-            num_elements=fetched.part.num_elements,
-            payload=payload,
-            known_digest=header.encoding.digest,
-            range_digest=header.range_digest,
-        )
-        for header, payload in fetched.payloads()
-    ]
+        return [
+            Update(
+                fragment=fragment,
+                base=None if fetched[0].is_full else version_from(header.base),
+                result=version_from(header.result),
+                codec=header.encoding.codec,
+                num_elements=part.num_elements,
+                payload=payload,
+                known_digest=header.encoding.digest,
+                range_digest=header.range_digest,
+            )
+            for header, payload in fetched[0].payloads()
+        ]

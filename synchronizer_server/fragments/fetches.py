@@ -17,11 +17,7 @@ from synchronizer_server.runner import Runner
 
 
 async def updates_for(
-    history: UpdateHistory,
-    wanted: pb.RangeRequest,
-    own: Range,
-    runner: Runner,
-    kept: KeptCopies | None = None,
+    history: UpdateHistory, wanted: pb.RangeRequest, own: Range, runner: Runner, kept: KeptCopies
 ) -> list[Update]:
     """Returns the deltas that lead a watcher to the version it wants, or else the whole values.
 
@@ -39,10 +35,11 @@ async def updates_for(
     fragment = wanted.fragment
     result = version_from(wanted.result)
     check_elements(wanted, own)
-    if kept is not None and (whole := kept.update_for(wanted)) is not None:
-        return await cut_to(wanted, own, [whole], runner)
     held = version_from(wanted.held) if wanted.HasField("held") else None
-    plan = history.plan(fragment, held) or [history.full(fragment)]
+    plan = history.plan(fragment, held)
+    if wanted.is_of_cut and all(update.result != result for update in plan):
+        plan = kept.plan(fragment, result) or plan
+    plan = plan or [history.full(fragment)]
     results = [update.result for update in plan]
     if result not in results:
         is_past = history.version(fragment).global_step > result.global_step

@@ -331,17 +331,6 @@ class Merger:
         work.apply(vector := gradient.dense())
         return Sum(vector)
 
-    def _matrix_work(self, global_step: int, optimizer: OuterOptimizer) -> MatrixWork | None:
-        if type(optimizer).matrix is OuterOptimizer.matrix:
-            return None
-        spared = self._lookup_tables if optimizer.spares_lookup_tables else set()
-        if self._is_early(global_step, optimizer):
-            spared = spared | of_vocabulary(self.layout)
-        matrices = list(matrices_in(optimizer.pieces, spared))
-        return MatrixWork(
-            matrices, optimizer.matrix, optimizer.matrix_is_thread_safe, optimizer.band_side
-        )
-
     def take_sum_collectively(
         self, global_step: int, damping: float
     ) -> Measuring[tuple[Sum, MatrixWork | None]]:
@@ -350,7 +339,15 @@ class Merger:
         optimizer, total = self._sums.pop(global_step)
         gradient = yield from total.summing(damping)
         gradient = yield from measured(optimizer.merged(gradient))
-        return gradient, self._matrix_work(global_step, optimizer)
+        if type(optimizer).matrix is OuterOptimizer.matrix:
+            return gradient, None
+        spared = self._lookup_tables if optimizer.spares_lookup_tables else set()
+        if self._is_early(global_step, optimizer):
+            spared = spared | of_vocabulary(self.layout)
+        matrices = list(matrices_in(optimizer.pieces, spared))
+        return gradient, MatrixWork(
+            matrices, optimizer.matrix, optimizer.matrix_is_thread_safe, optimizer.band_side
+        )
 
     def merge(
         self,

@@ -16,11 +16,10 @@ import numpy as np
 from decoupled_diloco.codecs import Payload, get_codec, payload_digest
 from decoupled_diloco.kernels import Coded, Floats, bytes_of
 from decoupled_diloco.outer import FragmentState
-from decoupled_diloco.rpc.wire import version_from, version_to
+from decoupled_diloco.rpc.wire import version_to
 from decoupled_diloco.v1.synchronizer_pb2 import (
     UPDATE_KIND_DELTA,
     UPDATE_KIND_FULL,
-    RangeRequest,
     UpdateHeader,
 )
 from decoupled_diloco.v1.types_pb2 import Encoding
@@ -264,18 +263,10 @@ class KeptCopies:
         for key in self._copies.keys() - current - self._filed:
             self._file(key)
 
-    def update_for(self, wanted: RangeRequest) -> Update | None:
-        """Returns the whole copy for a reader of a cut, unless the history can serve it."""
-        if not wanted.is_of_cut:
-            return None
-        fragment = wanted.fragment
-        result = version_from(wanted.result)
-        if (copy := self._copies.get((fragment, result))) is None:
-            return None
-        held = version_from(wanted.held) if wanted.HasField("held") else None
-        if any(update.result == result for update in self._history.plan(fragment, held)):
-            return None
-        return Update.full(fragment, result, copy)
+    def plan(self, fragment: int, version: Version) -> list[Update]:
+        """Returns the update that brings a reader to a version; none unless that is kept."""
+        copy = self._copies.get((fragment, version))
+        return [] if copy is None else [Update.full(fragment, version, copy)]
 
     def _file(self, key: FragmentVersion) -> None:
         def replace(writing: asyncio.Future[Floats]) -> None:

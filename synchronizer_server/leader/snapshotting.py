@@ -45,6 +45,13 @@ logger = logging.getLogger(__name__)
 _MAX_REQUESTS: Final = 1024
 _MAX_REPEATS: Final = 2
 """Retries after damage. The first retry may still use a round from before the repair."""
+_TOO_MANY: Final = (
+    "more than {} newer snapshot requests are waiting for the next round; try again once rounds "
+    "are committed"
+)
+_NO_MORE: Final = (
+    "no further round will be committed, so no snapshot can be taken; resume from the store instead"
+)
 _SUBJECT: Final = "snapshot"
 _POLL_S: Final = 0.25
 _CHECKPOINT_BYTES: Final = 16
@@ -159,17 +166,18 @@ class SnapshotCoordinator:
         if future is None:
             state = self._term.state
             if state.draining:
-                raise _no_more()
-            if self._term.core.snapshots.is_at_rest and self._has_snapshot_of(state.committed):
-                return await self._make_permanent(self._name(state.committed))
-            future = asyncio.get_running_loop().create_future()
-            # Marks a failure as retrieved, in case the caller has disconnected.
-            future.add_done_callback(lambda done: done.exception())
-            self._requests[request_id] = future
+                raise DilocoError(Reason.SNAPSHOT_FAILED, _NO_MORE)
+            snapshots = self._term.core.snapshots
+            newest = self._name(state.committed)
+            is_pending = snapshots.pending and snapshots.pending.global_step == state.committed
+            if snapshots.is_at_rest and (is_pending or self.complete == newest):
+                return await self._make_permanent(newest)
+            future = self._requests[request_id] = asyncio.Future()
             while len(self._requests) > _MAX_REQUESTS:
                 _, oldest = self._requests.popitem(last=False)
                 if not oldest.done():
-                    oldest.set_exception(_too_many())
+                    why = _TOO_MANY.format(_MAX_REQUESTS)
+                    oldest.set_exception(DilocoError(Reason.SNAPSHOT_FAILED, why))
             self._term.handle(ev.SnapshotWanted())
         return await shield(future)
 
@@ -182,11 +190,6 @@ class SnapshotCoordinator:
         else:
             await self._run(self._term.store.snapshots.make_permanent, name)
         return name
-
-    def _has_snapshot_of(self, global_step: int) -> bool:
-        pending = self._term.core.snapshots.pending
-        is_pending = pending is not None and pending.global_step == global_step
-        return is_pending or self.complete == self._name(global_step)
 
     def on_clock(self, learner_id: str, incarnation: Incarnation, clock: types_pb2.Clock) -> None:
         """Notifies the core if a learner's clock shows its checkpoint written or progressing."""
@@ -211,7 +214,7 @@ class SnapshotCoordinator:
         """Fails the waiting requests, because no further round will be committed."""
         for future in self._requests.values():
             if not future.done():
-                future.set_exception(_no_more())
+                future.set_exception(DilocoError(Reason.SNAPSHOT_FAILED, _NO_MORE))
 
     def status(self) -> admin_pb2.SnapshotStatus:
         """Returns the status of the newest snapshots."""
@@ -382,19 +385,3 @@ class SnapshotCoordinator:
     def _notify(self, global_step: int, *, over: bool) -> None:
         notice = pb.SnapshotNotice(global_step=global_step, over=over)
         self._term.send_all(pb.ReportResponse(snapshot=notice))
-
-
-def _too_many() -> DilocoError:
-    return DilocoError(
-        Reason.SNAPSHOT_FAILED,
-        f"more than {_MAX_REQUESTS} newer snapshot requests are waiting for the next round; try "
-        "again once rounds are committed",
-    )
-
-
-def _no_more() -> DilocoError:
-    return DilocoError(
-        Reason.SNAPSHOT_FAILED,
-        "no further round will be committed, so no snapshot can be taken; resume from the store "
-        "instead",
-    )

@@ -2,6 +2,7 @@
 
 import contextlib
 from collections.abc import AsyncGenerator
+from dataclasses import dataclass
 
 from decoupled_diloco.codecs import agreed_chunk_bytes
 from decoupled_diloco.errors import DilocoError, Reason
@@ -35,24 +36,20 @@ async def lend_cut(engine: Engine, request: pb.LendCutRequest) -> pb.LendCutResp
 
 async def get_seed_progress(engine: Engine, _: object) -> pb.GetSeedProgressResponse:
     """Says how far the seed is. While shards load, a DilocoError shows their progress."""
-    if engine.state.seeded:
+    state = engine.state
+    if state.seeded:
         engine.fragments.check_serving()
         return pb.GetSeedProgressResponse()
-    return pb.GetSeedProgressResponse(seed_progress=_seed_progress(engine))
-
-
-def _seed_progress(engine: Engine) -> pb.SeedProgress:
-    state = engine.state
-    if state.seeder is None or engine.layout is None:
-        return pb.SeedProgress()
-    mark = state.seed_progress_at
-    if state.seed_persisting and engine.timings.store_failure is None:
-        # The write cannot be observed, so it counts as progress for a bounded time.
-        longest_s = 4 * engine.layout.num_parameters / SLOWEST_DISK_BYTES_PER_S
-        mark = min(engine.clock(), mark + longest_s)
-    return pb.SeedProgress(
-        learner_id=state.seeder[0], num_staged=len(state.seeded_fragments), mark=mark
-    )
+    progress = pb.SeedProgress()
+    if state.seeder is not None and engine.layout is not None:
+        progress.learner_id = state.seeder[0]
+        progress.num_staged = len(state.seeded_fragments)
+        progress.mark = state.seed_progress_at
+        if state.seed_persisting and engine.timings.store_failure is None:
+            # The write cannot be observed, so it counts as progress for a bounded time.
+            longest_s = 4 * engine.layout.num_parameters / SLOWEST_DISK_BYTES_PER_S
+            progress.mark = min(engine.clock(), progress.mark + longest_s)
+    return pb.GetSeedProgressResponse(seed_progress=progress)
 
 
 async def open_stripe(
@@ -130,29 +127,26 @@ async def watch(engine: Engine, subscription: pb.WatchRequest) -> AsyncGenerator
                 _learner(engine, subscription)  # It may have been fenced meanwhile.
 
 
+@dataclass(eq=False)
 class _Watcher:
     """The versions that one watcher holds."""
 
-    def __init__(
-        self,
-        engine: Engine,
-        subscription: pb.WatchRequest,
-        learner_id: str | None,
-        stripes: WatchStripes,
-    ) -> None:
-        self._engine = engine
-        self._stripes = stripes
-        self._learner_id = learner_id
-        self._yielder = Yielder(engine.state, engine.clock)
-        self._subscription = subscription
-        self._max_chunk_bytes = agreed_chunk_bytes(subscription.max_chunk_bytes)
+    engine: Engine
+    subscription: pb.WatchRequest
+    learner_id: str | None
+    stripes: WatchStripes
+
+    def __post_init__(self) -> None:
+        self._yielder = Yielder(self.engine.state, self.engine.clock)
+        self._max_chunk_bytes = agreed_chunk_bytes(self.subscription.max_chunk_bytes)
         self._announces = False
-        self._candidates = held_from(subscription.guessed, engine.updates.num_fragments)
-        self._held = self._candidates | held_from(subscription.held, engine.updates.num_fragments)
+        count = self.engine.updates.num_fragments
+        self._candidates = held_from(self.subscription.guessed, count)
+        self._held = self._candidates | held_from(self.subscription.held, count)
 
     def stale_fragments(self) -> list[int]:
         """Returns the fragments that differ at the watcher, least recently updated first."""
-        versions = self._engine.updates.versions()
+        versions = self.engine.updates.versions()
         stale = [
             fragment
             for fragment, version in enumerate(versions)
@@ -162,8 +156,8 @@ class _Watcher:
 
     async def update(self, fragment: int) -> AsyncGenerator[pb.WatchResponse]:
         """Yields a fragment's new updates, once the watcher is below its limit of bytes."""
-        engine = self._engine
-        name = self._learner_id or ""
+        engine = self.engine
+        name = self.learner_id or ""
         held = self._held.get(fragment)
         lineage = engine.state.lineage
         if held is None or not lineage.retains(fragment, lineage.own(fragment, held)):
@@ -181,23 +175,21 @@ class _Watcher:
                 if not update.known_digest:
                     await engine.digest_runner.submit(update.digest)
                 header = self._header(update)
-                async for message in self._stripes.send(
-                    header, update.payload, self._chunk_bytes()
-                ):
+                async for message in self.stripes.send(header, update.payload, self._chunk_bytes()):
                     yield message
                 self._held[fragment] = update.result
                 self._count(len(update.payload), update.codec, is_relayed=False)
 
     def _count(self, num_bytes: int, codec: str, *, is_relayed: bool) -> None:
-        self._engine.totals.record_update(self._learner_id, num_bytes, codec)
-        if not is_relayed and (site := self._engine.sites.of(self._learner_id)) is not None:
-            site.count_direct(self._learner_id or "", self._engine.state.committed, num_bytes)
+        self.engine.totals.record_update(self.learner_id, num_bytes, codec)
+        if not is_relayed and (site := self.engine.sites.of(self.learner_id)) is not None:
+            site.count_direct(self.learner_id or "", self.engine.state.committed, num_bytes)
 
     def _announce(self, fragment: int) -> pb.UpdateHeader | None:
         """Returns a header without a payload, if the watcher has the values or fetches them."""
-        engine = self._engine
-        wanted = self._subscription
-        route = engine.sites.route(self._learner_id) if wanted.fetches_ranges else None
+        engine = self.engine
+        wanted = self.subscription
+        route = engine.sites.route(self.learner_id) if wanted.fetches_ranges else None
         addresses, max_parts = route or (engine.fragments.addresses, engine.fragments.max_parts)
         max_parts *= wanted.fetches_parts
         # The watcher may skip an announced version, so we no longer know which base it holds. Once
@@ -221,7 +213,7 @@ class _Watcher:
 
     def _expected_fetch(self, fragment: int) -> tuple[int, str]:
         """Estimates a fetch's bytes and codec, assuming that all updates have the newest's size."""
-        engine = self._engine
+        engine = self.engine
         whole_bytes = 4 * engine.merger.num_elements(fragment)
         newest = engine.updates.newest_update(fragment)
         num_missed = engine.updates.num_missed(fragment, self._held.get(fragment))
@@ -232,13 +224,13 @@ class _Watcher:
         return whole_bytes, FULL_CODEC
 
     def _chunk_bytes(self) -> int:
-        carried = self._engine.codecs.chunk_bytes(self._learner_id or "")
+        carried = self.engine.codecs.chunk_bytes(self.learner_id or "")
         return min(carried, self._max_chunk_bytes)
 
     def _header(self, update: Update) -> pb.UpdateHeader:
         header = update.header()
         header.fragment = update.fragment
-        header.clock.CopyFrom(self._engine.clock_message())
+        header.clock.CopyFrom(self.engine.clock_message())
         if update.base is not None:  # The watcher may know the same values as another version.
             header.base.CopyFrom(version_to(self._held[update.fragment]))
         return header

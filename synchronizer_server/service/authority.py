@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Sequence
+from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
@@ -42,37 +43,34 @@ _DEADLINE_S: Final = 3.0
 _REVOKED: Final = "revoked"
 
 
+@dataclass(eq=False)
 class AuthorityService(rpc.AuthorityServiceServicer):
     """Serves a synchronizer's authority. In a shard or a relay, it only tracks revoked codes.
 
-    Args:
+    Attributes:
         security: its credentials.
         run_id: the run of a synchronizer; empty for a shard or a relay.
         denied: raises for a peer on the deny list.
-
-    Attributes:
         addresses: those that a new code has by default.
 
     Raises:
         DilocoError: CONFIG_INVALID for an unreadable authority, or STORAGE_FAILED.
     """
 
-    def __init__(
-        self,
-        settings: ServerSettings,
-        security: Security,
-        run_id: str,
-        denied: Callable[[Identity], None] | None,
-    ) -> None:
-        self._denied = denied
-        self.addresses: Sequence[str] = ()
-        self._settings = settings
-        self._security = security
-        folder = settings.authority if run_id else None
+    settings: ServerSettings
+    security: Security
+    run_id: str
+    denied: Callable[[Identity], None] | None
+    addresses: Sequence[str] = ()
+
+    def __post_init__(self) -> None:
+        folder = self.settings.authority if self.run_id else None
         self._authority = None if folder is None else open_authority(folder)
-        own = security.material and security.material.certificate
-        self._run_id = run_id or (own.scope.run if own else "")
-        self._path = settings.store / _REVOKED if run_id and security.is_tls else None
+        own = self.security.material and self.security.material.certificate
+        self._run_id = self.run_id or (own.scope.run if own else "")
+        self._path = (
+            self.settings.store / _REVOKED if self.run_id and self.security.is_tls else None
+        )
         self._stored = _read_ids(self._path)
         self._revoked = self._stored
         self._writing = asyncio.Lock()
@@ -83,8 +81,8 @@ class AuthorityService(rpc.AuthorityServiceServicer):
         Raises:
             DilocoError: PERMISSION_DENIED.
         """
-        if self._denied is not None:
-            self._denied(peer)
+        if self.denied is not None:
+            self.denied(peer)
         scope = peer.scope
         if scope.code in self._revoked:
             why = f"code {scope.code} is revoked, with all certificates from it; {NEW_CODE}"
@@ -149,7 +147,7 @@ class AuthorityService(rpc.AuthorityServiceServicer):
         """Fetches the revoked codes, until it is cancelled. The hub cannot dial a relay."""
         request = pb.ListRevokedRequest()
         while True:
-            for address in synchronizers if self._security.is_tls else ():
+            for address in synchronizers if self.security.is_tls else ():
                 if listed := await self._try(
                     address, lambda stub: stub.ListRevoked(request, timeout=_DEADLINE_S)
                 ):
@@ -172,7 +170,7 @@ class AuthorityService(rpc.AuthorityServiceServicer):
             name,
             hosts=load_certificate(next(iter(facts["x509_pem_cert"])), "the caller").hosts,
             now=datetime.now(UTC),
-            days=self._settings.certificate_days,
+            days=self.settings.certificate_days,
             scope=Scope(self._run_id, peer.scope.code),
         )
         done = "issued" if peer.role is Role.CODE else "renewed"
@@ -201,7 +199,7 @@ class AuthorityService(rpc.AuthorityServiceServicer):
     async def _tell_all(self) -> list[str]:
         """Returns the addresses that have not confirmed."""
         request = pb.RevokeRequest(code_ids=self._revoked, is_reminder=True)
-        others = (*self._settings.peer_addresses, *self._settings.shards)
+        others = (*self.settings.peer_addresses, *self.settings.shards)
         answers = await asyncio.gather(
             *(self._try(x, lambda stub: stub.Revoke(request, timeout=_DEADLINE_S)) for x in others)
         )
@@ -210,7 +208,7 @@ class AuthorityService(rpc.AuthorityServiceServicer):
     async def _try[T](
         self, address: str, call: Callable[[rpc.AuthorityServiceAsyncStub], Awaitable[T]]
     ) -> T | None:
-        async with open_channel(address, "revocations", self._security) as channel:
+        async with open_channel(address, "revocations", self.security) as channel:
             with contextlib.suppress(grpc.aio.AioRpcError):
                 return await call(rpc.AuthorityServiceStub(channel))
         return None

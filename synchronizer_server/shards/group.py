@@ -207,11 +207,13 @@ class Prepared:
     is_whole: bool
 
 
+@dataclass(eq=False)
 class Group:
     """One connection to every shard. Its methods raise DilocoError once that is lost.
 
     Attributes:
         links: by shard.
+        deferred: see `Shards`.
         lateness: times the commands that a round or a load waits for.
         has_rounds: whether a shard's store held merged rounds when it connected.
         foreign: the shards whose rounds then belonged to another synchronizer's store.
@@ -220,14 +222,13 @@ class Group:
         on_copied: called with the number of bytes that a shard has newly copied from another.
     """
 
-    def __init__(
-        self, links: list[ShardLink], run_id: str, deferred: DeferredSync | None, lateness: Lateness
-    ) -> None:
-        self.lateness = lateness
-        self._deferred = deferred
+    links: list[ShardLink]
+    run_id: str
+    deferred: DeferredSync | None
+    lateness: Lateness
+
+    def __post_init__(self) -> None:
         self._num_unsynced: int | None = None  # unknown before the first sync
-        self.links = links
-        self._run_id = run_id
         self.has_rounds = False
         self.foreign: list[ShardView] = []
         self.lost: asyncio.Future[DilocoError] = asyncio.Future()
@@ -282,7 +283,7 @@ class Group:
             description["layout"], {**dataclasses.asdict(settings), "trainer_json": ""}
         )
         runs[-1].term = term
-        runs[-1].defers_sync = self._deferred is not None
+        runs[-1].defers_sync = self.deferred is not None
         for shard, link in enumerate(self.links):
             link.view.num_parameters = Share(shard, len(self.links)).num_parameters(layout)
             for message in runs:
@@ -349,7 +350,7 @@ class Group:
     def _with_remedy(self, error: DilocoError) -> DilocoError:
         if error.reason not in (Reason.STORE_LOST, Reason.STORE_CORRUPT):
             return error
-        remedy = _REMEDY if self._deferred is None else f"{_AFTER_POWER_CUT}; otherwise {_REMEDY}"
+        remedy = _REMEDY if self.deferred is None else f"{_AFTER_POWER_CUT}; otherwise {_REMEDY}"
         return DilocoError(error.reason, f"{error.message}; {remedy}", **error.details)
 
     # -- pushes -----------------------------------------------------------------------------------
@@ -440,7 +441,7 @@ class Group:
             lacks_standby: see `Fragments.commit`.
             log_limit: see `ReplicationLeader.log_limit`.
         """
-        if (deferred := self._deferred) is not None:
+        if (deferred := self.deferred) is not None:
             count = self._num_unsynced
             is_unsafe = deferred.needs_standby and lacks_standby
             if count is not None and count < MAX_UNSYNCED_ROUNDS and not is_unsafe:
@@ -507,7 +508,7 @@ class Group:
     async def read_range(self, fragment: int, version: Version, part: Range) -> Incoming:
         """Fetches the checkpoint of a range, which takes 12 bytes per element here."""
         request = pb.ReadRequest(
-            run_id=self._run_id, shard=part.shard, fragment=fragment, version=version_to(version)
+            run_id=self.run_id, shard=part.shard, fragment=fragment, version=version_to(version)
         )
         wanted = RangeFile.of(Share(part.shard, len(self.links)), fragment, version)
         async with aclosing(responses_of(self.links[part.shard].files.Read(request))) as stream:

@@ -9,7 +9,7 @@ from statistics import fmean, median_low
 from typing import Final
 
 from decoupled_diloco.errors import Reason
-from synchronizer_server.core.slowness import Slowdown, SlowMeter
+from synchronizer_server.core.slowness import SlowMeter
 from synchronizer_server.shards.links import Result, ShardView
 from synchronizer_server.shards.session import BEATS_PER_TIMEOUT
 
@@ -63,6 +63,7 @@ class Lateness:
     Attributes:
         largest_range: the most elements that a shard holds of one fragment.
         flattening_s: the longest time that a shard has spent on a round's matrices.
+        links: the cost of waiting for results while no shard is busy.
         on_change: called when a shard may have begun or ceased to be slow or stalled.
     """
 
@@ -75,12 +76,7 @@ class Lateness:
         self.flattening_s = 0.0
         self.on_change: Callable[[], None] = lambda: None
         self._idle_s = 0.0
-        self._links = SlowMeter(average=fmean)  # Fragments differ widely in what shards exchange.
-
-    @property
-    def links_slowdown(self) -> Slowdown | None:
-        """The cost of waiting for results while no shard is busy; None if that slows nothing."""
-        return self._links.slowdown
+        self.links = SlowMeter(average=fmean)  # Fragments differ widely in what shards exchange.
 
     @property
     def patience_s(self) -> float:
@@ -156,7 +152,7 @@ class Lateness:
             timing.view.slowdown = timing.meter.slowdown
             timing.busy_at_round_s = timing.view.busy_s
             timing.behind_s = 0.0
-        self._links.add_round(self._idle_s, round_s=round_s, now=now)
+        self.links.add_round(self._idle_s, round_s=round_s, now=now)
         self._idle_s = 0.0
         self.on_change()
 
@@ -193,9 +189,9 @@ def shard_warnings(
                 f"{subject} at {view.address} is slow: {view.slowdown}. Check its disk, its cores "
                 "and its link, or move it to another machine"
             )
-    if not warnings and lateness is not None and lateness.links_slowdown is not None:
+    if not warnings and lateness is not None and (slowdown := lateness.links.slowdown) is not None:
         warnings[Reason.SHARD_SLOW, "shards"] = (
-            f"the network of the shards is slow: {lateness.links_slowdown}. Check their links to "
+            f"the network of the shards is slow: {slowdown}. Check their links to "
             "each other and to the leader"
         )
     return warnings

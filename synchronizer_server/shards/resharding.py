@@ -77,7 +77,11 @@ class Resharding:
         except UsageError as error:
             if error.reason is not Reason.SNAPSHOT_NOT_FOUND or not await self._peer_is_ahead():
                 raise
-            await submit(self._start_empty)
+            logger.warning(
+                "the snapshot that this store was restored from is gone, but a peer has continued "
+                "the run; copying the run from its leader instead"
+            )
+            await submit(store.clear)
             return
         if snapshot is not None:
             await self._with_shards(self._finish_rescues)
@@ -169,13 +173,6 @@ class Resharding:
                 return True
             await asyncio.sleep(self.settings.lease_timeout_s)
         return False
-
-    def _start_empty(self) -> None:
-        logger.warning(
-            "the snapshot that this store was restored from is gone, but a peer has continued the "
-            "run; copying the run from its leader instead"
-        )
-        self.store.clear()
 
     def _load_snapshot(self, snapshot: SnapshotRanges) -> None:
         layout = layout_from(self.store.read_run(), self.settings)

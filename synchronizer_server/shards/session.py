@@ -75,39 +75,33 @@ class BusyClock:
         self._seconds = 0.0
         self._updated_at = 0.0
 
-    def seconds(self) -> float:
-        """Returns the time for which it has run."""
+    def tick(self, num_new_jobs: int = 0) -> float:
+        """Returns the time for which it has run, and counts jobs that begin or, below 0, end."""
         now = self._clock()
         if self._num_jobs:
             self._seconds += now - self._updated_at
         self._updated_at = now
+        self._num_jobs += num_new_jobs
         return self._seconds
 
-    def count[T](self, job: asyncio.Future[T]) -> asyncio.Future[T]:
-        """Keeps the clock running until a job is done, and returns that job."""
-        self._add_jobs(1)
-        job.add_done_callback(lambda _: self._add_jobs(-1))
-        return job
 
-    def _add_jobs(self, number: int) -> None:
-        self.seconds()
-        self._num_jobs += number
-
-
+@dataclass(frozen=True)
 class TimedRunner(Runner):
     """A runner whose jobs count on a clock."""
 
-    def __init__(self, runner: Runner, clock: BusyClock) -> None:
-        self._runner = runner
-        self._clock = clock
+    runner: Runner
+    clock: BusyClock
 
     def submit[T](self, job: Callable[[], T]) -> asyncio.Future[T]:
         """See `Runner`."""
-        return self._clock.count(self._runner.submit(job))
+        future = self.runner.submit(job)
+        self.clock.tick(1)
+        future.add_done_callback(lambda _: self.clock.tick(-1))
+        return future
 
     def close(self) -> None:
         """See `Runner`."""
-        self._runner.close()
+        self.runner.close()
 
 
 def not_connected() -> DilocoError:
@@ -309,7 +303,7 @@ class Session(Obeying):
             self._spawn(self._read(requests))
             self._spawn(self._beat())
         while not isinstance(response := await self._outbox.get(), Exception):
-            response.busy_seconds = self._shard.busy.seconds()
+            response.busy_seconds = self._shard.busy.tick()
             yield response
         raise response
 

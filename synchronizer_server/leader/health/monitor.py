@@ -113,9 +113,24 @@ class HealthMonitor:
         if is_paused:
             self.stalls.excuse(name, now)
         elif self.stalls.on_heartbeat(name, learner.step_s, now, idle_s):
-            self._warn_of_stall(learner)
+            self._losses.pause(name)
+            self._warnings.warn(
+                Reason.STALLED,
+                name,
+                "it sends heartbeats, but has not stepped for "
+                f"{self.stalls.stalled_s(name, now):.0f} s. It hangs, or it skips every step, as "
+                "after an overflow; its log says which. Restart it, or put an intended pause "
+                "inside `with learner.paused():`",
+            )
         elif pause_s := self.stalls.judge_busy_pause(name, learner.step_s, now, sync_interval):
-            self._warn_of_busy_pause(name, pause_s)
+            self._losses.pause(name)
+            self._warnings.warn(
+                Reason.NOT_STEPPING,
+                name,
+                f"it is working, but has not stepped for {pause_s:.0f} s, so it contributes "
+                "nothing and takes no updates. If its loop skips every step, as on a loss that is "
+                "not finite, restart it. Put a long evaluation inside `with learner.paused():`",
+            )
 
     def on_warning(self, learner_id: str, warning: pb.LearnerWarning) -> None:
         """Records a warning that a learner sent. An empty message withdraws it."""
@@ -232,28 +247,6 @@ class HealthMonitor:
                 f"{divergence}. It is merged unless its pushes harm its peers. Check its data and "
                 "hardware, unless its data changed on purpose",
             )
-
-    def _warn_of_stall(self, learner: Learner) -> None:
-        name = learner.learner_id
-        self._losses.pause(name)
-        self._warnings.warn(
-            Reason.STALLED,
-            name,
-            "it sends heartbeats, but has not stepped for "
-            f"{self.stalls.stalled_s(name, self._state.now):.0f} s. It hangs, or it skips every "
-            "step, as after an overflow; its log says which. Restart it, or put an intended pause "
-            "inside `with learner.paused():`",
-        )
-
-    def _warn_of_busy_pause(self, name: str, pause_s: float) -> None:
-        self._losses.pause(name)
-        self._warnings.warn(
-            Reason.NOT_STEPPING,
-            name,
-            f"it is working, but has not stepped for {pause_s:.0f} s, so it contributes nothing "
-            "and takes no updates. If its loop skips every step, as on a loss that is not finite, "
-            "restart it. Put a long evaluation inside `with learner.paused():`",
-        )
 
     def _warn_of_spike(self, spike: Spike) -> None:
         for name in list(self._closed_at):
