@@ -14,7 +14,6 @@ import msgspec
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import wall
-from decoupled_diloco.layout import Layout
 from decoupled_diloco.storage.chronicle import Activity, Chronicle
 from decoupled_diloco.telemetry.blocks import RoundBlock
 from decoupled_diloco.telemetry.records import Mark, Round
@@ -82,13 +81,6 @@ class Chronicler:
     def num_entries(self) -> int:
         """A measure of its size."""
         return len(self._chronicle.learners) + sum(map(len, self._chronicle.marks.values()))
-
-    def on_layout(self, layout: Layout) -> None:
-        """Notes the model's size, once."""
-        if "layout" not in self._chronicle.marks:
-            self._note(
-                "layout", num_parameters=layout.num_parameters, num_fragments=layout.num_fragments
-            )
 
     def _note(self, kind: str, about: object = "", /, **values: object) -> None:
         """Adds a mark, in place of the last one of its kind about the same thing."""
@@ -188,6 +180,10 @@ class Chronicler:
 
     def _on_round(self, entry: Round) -> None:
         chronicle = self._chronicle
+        if "layout" not in chronicle.marks and (layout := self._term.layout) is not None:
+            self._note(
+                "layout", num_parameters=layout.num_parameters, num_fragments=layout.num_fragments
+            )
         block = RoundBlock.of(entry)
         if not (chronicle.rounds and chronicle.rounds[-1].absorb(block)):
             chronicle.rounds.append(block)

@@ -205,13 +205,12 @@ class Engine(LeaderTerm):
         self.rounds.publish(effect, self.curves.round_loss)
         summary = effect.summary
         assert self.layout is not None, "a round needs the layout"
-        self.curves.chronicler.on_layout(self.layout)
         self.curves.on_round()
         self.health.on_published(summary, self.layout)
         self._site_monitor.on_published()
-        if effect.summary.fragment == 0:
+        if summary.fragment == 0:
             self.positions.save_soon()
-        if effect.summary.rolled_back:
+        if summary.rolled_back:
             self._end_roll_back(summary.fragment, self.updates.version(summary.fragment))
 
     def _end_roll_back(self, fragment: int, outcome: Version | DilocoError) -> None:

@@ -108,7 +108,7 @@ class ShardedFragments(Fragments):
     @property
     def max_parts(self) -> int:
         """See `Fragments`."""
-        return self._shards.max_parts
+        return min(view.info.max_parts for view in self._shards.views)
 
     @property
     def is_serving(self) -> bool:

@@ -128,11 +128,6 @@ class Shards:
         return [view.info.advertise or view.address for view in self.views]
 
     @property
-    def max_parts(self) -> int:
-        """The most parts of a range that every shard takes; 0 if one takes only whole ranges."""
-        return min(view.info.max_parts for view in self.views)
-
-    @property
     def num_loaded(self) -> int:
         """The ranges that the shards have loaded for the current connection; 0 without one."""
         return sum(view.info.num_loaded for view in self.views)
