@@ -20,7 +20,7 @@ from torch import Tensor, nn
 from decoupled_diloco.v1.trace_pb2 import TraceEntry
 from learner_client.model.parameters import ModuleParameters
 from learner_client.train.corpus import Corpus, Tokens
-from learner_client.train.layers import Embedding, Linear
+from learner_client.train.model import Embedding, Linear
 from learner_client.train.optimizer import learning_rate_at
 from learner_client.train.settings import TrainSettings
 

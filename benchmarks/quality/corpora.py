@@ -24,7 +24,7 @@ from benchmarks.quality.runs import (
     VISION,
 )
 from learner_client.train.corpus import Corpus, open_corpus, write_corpus
-from learner_client.train.image_corpus import write_image_corpus
+from learner_client.train.images import write_image_corpus
 from learner_client.train.tokenizer import ByteTokenizer
 
 MIN_TEXT_BYTES: Final = 10_000_000

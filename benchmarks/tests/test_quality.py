@@ -24,7 +24,7 @@ from benchmarks.quality.sites import LARGE, SMALL, SiteRun, record
 from benchmarks.quality.studies import STUDIES
 from decoupled_diloco.recipes import RECIPES
 from decoupled_diloco.settings import RunSettings
-from learner_client.train.image_corpus import write_corpus_for
+from learner_client.train.prepared import write_corpus_for
 from synchronizer_server.tape.reader import Tape
 
 pytestmark = pytest.mark.integration

@@ -257,7 +257,6 @@ class CertificateFolder:
             raise UsageError(
                 Reason.CONFIG_CONFLICT,
                 f"{there[0]} already exists; --keep keeps it, --overwrite replaces it",
-                path=there[0],
             )
         return len(there) == len(paths) and self._existing is Existing.KEEP
 
@@ -376,5 +375,4 @@ def _missing(root: Path, name: str, flags: str) -> UsageError:
     return UsageError(
         Reason.RUN_NOT_FOUND,
         f"{root} has no certificate for {name}; issue it with `diloco certs fleet {flags}`",
-        path=root,
     )

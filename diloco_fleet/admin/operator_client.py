@@ -187,7 +187,6 @@ def _leader_of(address: str, security: Security) -> str:
         raise DilocoError(
             Reason.UNAVAILABLE,
             f"no synchronizer of {address} leads now; try again once one does: see `diloco status`",
-            address=address,
         )
     return leading.address
 

@@ -242,7 +242,6 @@ def unavailable(asked: Sequence[str], failure: DilocoError) -> DilocoError:
     return DilocoError(
         Reason.UNAVAILABLE,
         f"no synchronizer answers at {addresses} ({why}); {remedy}",
-        address=addresses,
     )
 
 

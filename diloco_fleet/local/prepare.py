@@ -106,8 +106,8 @@ def with_corpus(files: RunFiles, resolved: Resolved, *, is_only_copy: bool = Tru
         return resolved
     # Imported late, because a user's command needs none of the trainer's data readers.
     from learner_client.train.corpus import INDEXED, describe_sources, open_corpus
-    from learner_client.train.image_corpus import write_corpus_for
     from learner_client.train.model_config import model_for
+    from learner_client.train.prepared import write_corpus_for
 
     trainer = resolved.trainer.value
     fleet = resolved.fleet.value

@@ -11,7 +11,7 @@ from diloco_fleet.replay.stats import platform_text
 from diloco_fleet.run_files import RunFiles
 from learner_client.model.devices import this_platform
 from learner_client.train.corpus import INFO_FILE
-from learner_client.train.image_corpus import write_corpus_for
+from learner_client.train.prepared import write_corpus_for
 from learner_client.train.settings import TrainSettings
 from learner_client.train.setup import Setup, setup_of
 from synchronizer_server.tape.reader import Tape

@@ -12,10 +12,9 @@ from diloco_fleet.replay.run import Replayed
 from learner_client.core.schedule import ScheduleClock
 from learner_client.model.inner_state import OptimizerState
 from learner_client.model.parameters import ModuleParameters
-from learner_client.train.data import ShardedBatches, batch_of, leased_order
+from learner_client.train.data import Batch, ShardedBatches, batch_of, leased_order
 from learner_client.train.device import claim_device
 from learner_client.train.evaluate import EvaluationResult, evaluate
-from learner_client.train.loop import Batch
 from learner_client.train.model import Model
 from learner_client.train.optimizer import RunSchedule, build_optimizer, inner_step
 from learner_client.train.settings import TrainSettings

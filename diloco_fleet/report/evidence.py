@@ -70,7 +70,6 @@ def from_folder(folder: Path) -> Evidence:
         raise UsageError(
             Reason.RUN_NOT_FOUND,
             f"there is no run in {folder}; give a run directory, or a store that has curves",
-            path=folder,
         )
     return from_hub(read_curves(paths), files.root.name)
 

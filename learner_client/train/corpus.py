@@ -3,7 +3,7 @@
 A corpus folder holds ``held_out.bin`` (little-endian token ids), ``corpus.json`` (see
 ``CorpusInfo``), ``sources.json`` (see ``Summary``) and the tokenizer's files. A packed corpus has
 its training tokens in ``train.bin``. An indexed corpus refers to shards (see ``tokens.index``).
-A Hugging Face model adds ``model/`` (see ``architecture``). The folder appears whole or not at all.
+A Hugging Face model adds ``model/`` (see ``model_config``). The folder appears whole or not at all.
 The hash covers tokens, tokenizer and format, not the paths.
 """
 
@@ -15,7 +15,7 @@ import platform
 import shutil
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import astuple, dataclass
 from pathlib import Path
 from typing import Any, Final
 
@@ -27,18 +27,16 @@ from decoupled_diloco.config.tables import from_table
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.files import fsync_path, storage_errors
 from decoupled_diloco.text import without_credentials
-from learner_client.train.images import ImageShape
 from learner_client.train.python_docs import python_docs
 from learner_client.train.sources.reading import Reading, TokenReader
 from learner_client.train.sources.summary import SUMMARY_FILE, load_summary
 from learner_client.train.tokenizer import BYTES, Tokenizer, load_tokenizer
 from learner_client.train.tokens.assembly import HELD_OUT_FILE, TRAIN_FILE, assemble
 from learner_client.train.tokens.cache import CACHE_MB, CachedTokens
-from learner_client.train.tokens.index import INDEX_FILE, ShardIndex
+from learner_client.train.tokens.index import DTYPES, INDEX_FILE, ShardIndex, dtype_for
 from learner_client.train.tokens.mixture import windows_by_source
 from learner_client.train.tokens.parts import Part, Task, write_part
 from learner_client.train.tokens.plan import CorpusOptions, Plan, plan_corpus
-from learner_client.train.tokens.shards import DTYPES, dtype_for
 from learner_client.train.tokens.workers import OnProgress, parts_folder, run_tasks
 
 PACKED: Final = 1
@@ -49,6 +47,28 @@ INFO_FILE: Final = "corpus.json"
 _DEFAULT_SOURCE: Final = f"python-docs {platform.python_version()}"
 
 Tokens = npt.NDArray[np.unsignedinteger[Any]]
+
+
+@dataclass(frozen=True, slots=True)
+class ImageShape:
+    """The size of every image of a corpus.
+
+    Raises:
+        ValueError: a size is not positive.
+    """
+
+    height: int
+    width: int
+    channels: int
+
+    def __post_init__(self) -> None:
+        if min(astuple(self)) <= 0:
+            raise ValueError(f"{self} is not the size of an image")
+
+    @property
+    def num_values(self) -> int:
+        """Pixels times channels."""
+        return self.height * self.width * self.channels
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -65,7 +85,7 @@ class CorpusInfo:
         sources: a human-readable list of the text's sources.
         num_documents: records, plain text files and token shards that were read.
         format_version: `PACKED` or `INDEXED`.
-        images: the image size, for an image corpus (see ``image_corpus``). The tokens are then the
+        images: the image size, for an image corpus (see ``images``). The tokens are then the
             records' values, the vocabulary is the classes, and there is no tokenizer.
     """
 
@@ -148,14 +168,20 @@ def write_corpus(
     reading = Reading(tokenizer=used, text_field=options.text_field, max_bad_fraction=tolerated)
     names = tuple(map(without_credentials, sources)) or (_DEFAULT_SOURCE,)
     with parts_folder(destination, tasks) as scratch, new_corpus(destination) as building:
-        parts = [] if sources else [_default_part(reading, scratch)]
+        parts = []
+        if not sources:
+            reader = TokenReader(reading)
+            chunks = reader.read_texts(_DEFAULT_SOURCE, python_docs())
+            parts.append(write_part(reader, chunks, scratch / "default.npy", reading.vocab_size))
         parts += run_tasks(tasks, reading, scratch, on_progress or (lambda *_: None))
         _summarize(plan, parts, names, tolerated)
         vocab_size = used.vocab_size if used else 1 + max(x.highest for x in parts)
         dtype = dtype_for(vocab_size)
         fraction = options.held_out_fraction
         sizes = assemble(plan, parts, scratch, building, dtype=dtype, fraction=fraction)
-        _check_length(plan, building, *sizes, sequence_length)
+        _check_length(*sizes, sequence_length)
+        if plan.shares:  # Refuses a weighted source that is too short, or else every learner would.
+            windows_by_source(ShardIndex.load(building), sequence_length)
         info = CorpusInfo(
             hash="",
             num_tokens=sizes[0],
@@ -186,7 +212,6 @@ def new_corpus(destination: Path) -> Iterator[Path]:
                 Reason.CONFIG_CONFLICT,
                 f"{destination} already exists; a corpus is written once: open it, "
                 "or choose another folder",
-                path=destination,
             )
         destination.parent.mkdir(parents=True, exist_ok=True)
         building = destination.with_name(f".{destination.name}.new")
@@ -218,12 +243,6 @@ def _tokenizer_for(tasks: Sequence[Task], tokenizer: Tokenizer) -> Tokenizer | N
     return None
 
 
-def _default_part(reading: Reading, scratch: Path) -> Part:
-    reader = TokenReader(reading)
-    chunks = reader.read_texts(_DEFAULT_SOURCE, python_docs())
-    return write_part(reader, chunks, scratch / "default.npy", reading.vocab_size)
-
-
 def _summarize(plan: Plan, parts: list[Part], names: Sequence[str], max_bad: float) -> None:
     """Completes the plan's summary, and refuses data that is bad or empty as a whole."""
     for part in parts:
@@ -241,20 +260,14 @@ def _summarize(plan: Plan, parts: list[Part], names: Sequence[str], max_bad: flo
         )
 
 
-def _check_length(
-    plan: Plan, building: Path, num_tokens: int, num_held_out: int, sequence_length: int
-) -> None:
+def _check_length(num_tokens: int, num_held_out: int, sequence_length: int) -> None:
     if num_tokens < sequence_length + 1:
-        num_all = num_tokens + num_held_out
         raise UsageError(
             Reason.DATA_EMPTY,
-            f"the text is too short: {num_all} tokens, of which {num_held_out} are held out; "
-            f"one training sequence takes {sequence_length + 1} (sequence_length + 1): "
-            "give more text or lower sequence_length",
-            num_tokens=num_all,
+            f"the text is too short: {num_tokens + num_held_out} tokens, of which {num_held_out} "
+            f"are held out; one training sequence takes {sequence_length + 1} "
+            "(sequence_length + 1): give more text or lower sequence_length",
         )
-    if plan.shares:  # Refuses a weighted source that is too short, or else every learner would.
-        windows_by_source(ShardIndex.load(building), sequence_length)
 
 
 def describe(building: Path, info: CorpusInfo) -> CorpusInfo:
@@ -301,7 +314,6 @@ def open_corpus(
             Reason.DATA_MISMATCH,
             f"corpus {folder} has hash {info.hash[:12]} where the run has {expected_hash[:12]}; "
             "every learner of a run trains on the same corpus: copy the run's corpus folder here",
-            path=folder,
         )
     tokens = CachedTokens(train, cache_mb) if isinstance(train, ShardIndex) else train
     return Corpus(info=info, train=tokens, held_out=held_out, folder=folder)
@@ -339,10 +351,8 @@ def describe_sources(folder: Path, info: CorpusInfo) -> list[str]:
             "without --tokenizer, the model cannot be sampled from or scored"
         )
     sizes = f"{info.num_tokens:,} tokens to train on, {info.num_held_out_tokens:,} held out"
-    return [
-        *lines,
-        sizes + (f"; all files are listed in {folder / SUMMARY_FILE}" if summary else ""),
-    ]
+    listed = f"; all files are listed in {folder / SUMMARY_FILE}" if summary else ""
+    return [*lines, sizes + listed]
 
 
 def read_info(folder: Path) -> CorpusInfo:
@@ -371,7 +381,6 @@ def _missing(folder: Path, name: str) -> UsageError:
     return UsageError(
         Reason.DATA_MISSING,
         f"{folder} is not a corpus: {name} is missing; give the run's corpus folder",
-        path=folder,
     )
 
 
@@ -379,5 +388,4 @@ def _damaged(folder: Path | str, why: str) -> UsageError:
     return UsageError(
         Reason.DATA_MISMATCH,
         f"corpus {folder} is damaged: {why}; write it again from its sources",
-        path=folder,
     )

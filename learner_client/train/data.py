@@ -15,6 +15,7 @@ An indexed corpus has an order of its own in both modes; see ``tokens.mixture``.
 
 import functools
 from collections.abc import Callable
+from dataclasses import dataclass, field
 
 import numpy as np
 import numpy.typing as npt
@@ -24,20 +25,21 @@ from torch import Tensor
 from decoupled_diloco.errors import Reason, UsageError
 from learner_client.data.leased_data import LeasedData
 from learner_client.data.order import SampleOrder
-from learner_client.train.corpus import Corpus, Tokens
-from learner_client.train.images import ImageShape
+from learner_client.train.corpus import Corpus, ImageShape, Tokens
 from learner_client.train.settings import TrainSettings
 from learner_client.train.tokens.cache import CachedTokens
 from learner_client.train.tokens.mixture import Mixture
 
+Batch = tuple[Tensor, Tensor]
+"""Inputs and targets, see `batch_of`. Each target counts as a token, so an image as one."""
 
+
+@dataclass(kw_only=True)
 class ShardedBatches:
-    """The endless batches of one shard.
-
-    ``shard`` is below ``num_shards``, the run's planned learners. The seed, the shard and the epoch
-    determine the order.
+    """The endless batches of one shard. The seed, the shard and the epoch determine the order.
 
     Attributes:
+        shard: below ``num_shards``, the run's planned learners.
         position: number of batches handed out so far. Set it to resume from another batch.
         num_windows: windows of this shard: sequences per epoch.
 
@@ -46,79 +48,60 @@ class ShardedBatches:
             batch.
     """
 
-    def __init__(
-        self,
-        corpus: Corpus,
-        *,
-        shard: int,
-        num_shards: int,
-        batch_size: int,
-        sequence_length: int,
-        seed: int,
-    ) -> None:
-        if not 0 <= shard < num_shards:
-            raise UsageError(
-                Reason.CONFIG_INVALID,
-                f"data shard {shard} does not exist: the run has data shards 0 to {num_shards - 1}",
-                shard=shard,
-            )
-        num_all = corpus.info.num_samples(sequence_length)
-        if num_all < num_shards * batch_size:
-            raise _too_short(corpus, sequence_length, batch_size, num_shards)
-        self.position = 0
-        self.num_windows = len(range(shard, num_all, num_shards))
-        self._corpus = corpus
-        self._shard = shard
-        self._num_shards = num_shards
-        self._batch_size = batch_size
-        self._sequence_length = sequence_length
-        self._seed = seed
-        self._order: tuple[int, npt.NDArray[np.int64]] = (-1, np.empty(0, dtype=np.int64))
-        self._mixture = None
-        if isinstance(corpus.train, CachedTokens):
-            self._mixture = Mixture(
-                corpus.train,
-                sequence_length=sequence_length,
-                seed=seed,
-                shard=shard,
-                num_shards=num_shards,
-            )
+    corpus: Corpus = field(kw_only=False)
+    shard: int
+    num_shards: int
+    batch_size: int
+    sequence_length: int
+    seed: int
+    position: int = 0
 
-    def next_batch(self) -> tuple[Tensor, Tensor]:
-        """Returns the next batch: inputs and targets, see `batch_of`."""
+    def __post_init__(self) -> None:
+        if not 0 <= self.shard < self.num_shards:
+            known = f"the run has data shards 0 to {self.num_shards - 1}"
+            raise UsageError(
+                Reason.CONFIG_INVALID, f"data shard {self.shard} does not exist: {known}"
+            )
+        num_all = self.corpus.info.num_samples(self.sequence_length)
+        if num_all < self.num_shards * self.batch_size:
+            raise _too_short(self.corpus, self.sequence_length, self.batch_size, self.num_shards)
+        self.num_windows = len(range(self.shard, num_all, self.num_shards))
+        self._epoch_order = functools.lru_cache(1)(self._shuffle)
+        self._window_at: Callable[[int], int] = self._packed_window_at
+        if isinstance(tokens := self.corpus.train, CachedTokens):
+            mixture = Mixture(tokens, self.sequence_length, self.seed, self.shard, self.num_shards)
+            self._window_at = mixture.window_at
+
+    def next_batch(self) -> Batch:
+        """Returns the next batch."""
         windows = self.windows_at(self.position)
         self.position += 1
-        return batch_of(self._corpus, windows, self._sequence_length)
+        return batch_of(self.corpus, windows, self.sequence_length)
 
-    def next_batch_unless(self, give_up: Callable[[], bool]) -> tuple[Tensor, Tensor] | None:
+    def next_batch_unless(self, give_up: Callable[[], bool]) -> Batch | None:
         """Like `next_batch`, but returns None if ``give_up`` ends a wait for the storage."""
         windows = self.windows_at(self.position)
-        batch = _batch_unless(self._corpus, windows, self._sequence_length, give_up)
+        batch = _batch_unless(self.corpus, windows, self.sequence_length, give_up)
         self.position += batch is not None
         return batch
 
     def windows_at(self, position: int) -> list[int]:
         """Returns the corpus-wide numbers of the windows in the batch at ``position``."""
-        first = position * self._batch_size
-        if self._mixture:
-            return [self._mixture.window_at(x) for x in range(first, first + self._batch_size)]
-        own = [
-            int(self._epoch_order(index // self.num_windows)[index % self.num_windows])
-            for index in range(first, first + self._batch_size)
-        ]
-        return [self._shard + self._num_shards * window for window in own]
+        first = position * self.batch_size
+        return list(map(self._window_at, range(first, first + self.batch_size)))
 
-    def _epoch_order(self, epoch: int) -> npt.NDArray[np.int64]:
-        if self._order[0] != epoch:
-            generator = np.random.Generator(np.random.PCG64([self._seed, self._shard, epoch]))
-            self._order = (epoch, generator.permutation(self.num_windows))
-        return self._order[1]
+    def _packed_window_at(self, sample: int) -> int:
+        epoch, index = divmod(sample, self.num_windows)
+        return self.shard + self.num_shards * int(self._epoch_order(epoch)[index])
+
+    def _shuffle(self, epoch: int) -> npt.NDArray[np.int64]:
+        generator = np.random.Generator(np.random.PCG64([self.seed, self.shard, epoch]))
+        return generator.permutation(self.num_windows)
 
 
 def _too_short(corpus: Corpus, length: int, batch_size: int, num_shards: int) -> UsageError:
     """Returns the error for a corpus in which some shard has no full batch."""
     num_all = corpus.info.num_samples(length)
-    num_tokens = len(corpus.train)
     if corpus.info.images:
         return UsageError(
             Reason.DATA_EMPTY,
@@ -127,17 +110,16 @@ def _too_short(corpus: Corpus, length: int, batch_size: int, num_shards: int) ->
         )
     return UsageError(
         Reason.DATA_EMPTY,
-        f"the corpus is too short: {num_tokens} training tokens give a data shard "
+        f"the corpus is too short: {len(corpus.train)} training tokens give a data shard "
         f"{num_all // num_shards} sequences of {length}, one batch takes {batch_size}; "
         f"{num_shards} learners need {num_shards * batch_size * length + 1} tokens: give more "
         "text, or fewer learners, or a smaller batch_size or sequence_length",
-        num_tokens=num_tokens,
     )
 
 
 def leased_batches(
     corpus: Corpus, data: LeasedData, trainer: TrainSettings, data_length: int
-) -> Callable[[Callable[[], bool]], tuple[Tensor, Tensor] | None]:
+) -> Callable[[Callable[[], bool]], Batch | None]:
     """Returns a function like `ShardedBatches.next_batch_unless` for this learner's leases.
 
     That function also gives up a wait for a lease, and returns None once the data has ended.
@@ -160,7 +142,7 @@ def leased_batches(
     declared = 0 if data_length else num_all
     window_at = leased_order(corpus, length, trainer.seed)
 
-    def next_batch_unless(give_up: Callable[[], bool]) -> tuple[Tensor, Tensor] | None:
+    def next_batch_unless(give_up: Callable[[], bool]) -> Batch | None:
         samples = data.batch(trainer.batch_size, length=declared, give_up=give_up)
         if samples is None:
             return None
@@ -174,20 +156,20 @@ def leased_order(corpus: Corpus, sequence_length: int, seed: int) -> Callable[[i
     """Returns a function from the epoch and the position of a leased sample to its window."""
     length = corpus.info.num_samples(sequence_length)
     if isinstance(corpus.train, CachedTokens):
-        mixture = Mixture(corpus.train, sequence_length=sequence_length, seed=seed)
+        mixture = Mixture(corpus.train, sequence_length, seed)
         return lambda epoch, position: mixture.window_at(epoch * length + position)
     order = functools.lru_cache(2)(SampleOrder)
     return lambda epoch, position: order(length, epoch=epoch, seed=seed)[position]
 
 
-def images_of(records: Tokens, indices: list[int], shape: ImageShape) -> tuple[Tensor, Tensor]:
+def images_of(records: Tokens, indices: list[int], shape: ImageShape) -> Batch:
     """Pixels, uint8 ``[B, height, width, channels]``, and labels, int64 ``[B]``, by index."""
     rows = records.reshape(-1, shape.num_values + 1)[indices]
     pixels = rows[:, :-1].astype(np.uint8).reshape(-1, shape.height, shape.width, shape.channels)
     return torch.from_numpy(pixels), torch.from_numpy(rows[:, -1].astype(np.int64))
 
 
-def batch_of(corpus: Corpus, windows: list[int], length: int) -> tuple[Tensor, Tensor]:
+def batch_of(corpus: Corpus, windows: list[int], length: int) -> Batch:
     """Inputs and targets of B windows: int64 ``[B, length]``, one token apart; or `images_of`."""
     batch = _batch_unless(corpus, windows, length, lambda: False)
     assert batch is not None, "it never gives up"
@@ -196,7 +178,7 @@ def batch_of(corpus: Corpus, windows: list[int], length: int) -> tuple[Tensor, T
 
 def _batch_unless(
     corpus: Corpus, windows: list[int], length: int, give_up: Callable[[], bool]
-) -> tuple[Tensor, Tensor] | None:
+) -> Batch | None:
     tokens = corpus.train
     ranges = [range(w * length, w * length + length + 1) for w in windows]
     if isinstance(tokens, CachedTokens):

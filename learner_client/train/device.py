@@ -40,7 +40,6 @@ def resolve_device(name: str, learner_index: int = 0) -> torch.device:
             Reason.DEVICE_UNAVAILABLE,
             f"device '{name}' is unavailable: this PyTorch ({torch.__version__}) sees {num_gpus} "
             "GPUs; use cpu or auto, or install a build of PyTorch for your GPU",
-            device=name,
         )
     index = learner_index % num_gpus if device.index is None else device.index
     return torch.device(device.type, index)

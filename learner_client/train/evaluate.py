@@ -9,9 +9,8 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from decoupled_diloco.errors import Reason, UsageError
-from learner_client.train.corpus import Tokens
+from learner_client.train.corpus import ImageShape, Tokens
 from learner_client.train.data import images_of
-from learner_client.train.images import ImageShape
 from learner_client.train.model import Model, evaluating
 
 _MAX_LOGITS: Final = 1 << 27

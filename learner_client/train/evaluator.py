@@ -1,15 +1,19 @@
 """The evaluator, which measures a run's published model and exports it at the end."""
 
+import asyncio
 import dataclasses
 import logging
 import os
 import subprocess
 import threading
+import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from functools import partial
 from typing import Final
+
+import torch
 
 from decoupled_diloco import presence
 from decoupled_diloco.config.fields import settings_of
@@ -17,17 +21,23 @@ from decoupled_diloco.errors import EXIT_OK, EXIT_TERMINATED, DilocoError, Reaso
 from decoupled_diloco.security.settings import SecuritySettings
 from decoupled_diloco.storage import objects
 from decoupled_diloco.telemetry.journal import Journal
+from decoupled_diloco.v1 import admin_pb2
 from decoupled_diloco.values.urls import Url
+from learner_client.config.addresses import read_addresses
 from learner_client.config.settings import EvaluatorSettings
+from learner_client.core.retry import is_fatal
 from learner_client.evaluator import Evaluator, PublishedCopy
 from learner_client.launcher.environment import setting_variables, start_command
+from learner_client.published.export import write_export
+from learner_client.published.served import download
+from learner_client.published.sources import TIMEOUT_S
 from learner_client.train.device import claim_device
 from learner_client.train.evaluate import EvaluationResult, evaluate
 from learner_client.train.export import export_model, upload_model
-from learner_client.train.exporter import run_exporter
 from learner_client.train.model import Model
 from learner_client.train.setup import Setup, setup_of
 from learner_client.train.stopping import StopRequest
+from learner_client.transport.grpc import GrpcTransport
 from learner_client.transport.run_info import wait_for_settings
 
 logger = logging.getLogger(__name__)
@@ -42,6 +52,10 @@ A longer one would delay the export beyond the time that ``diloco run`` waits fo
 _POLL_S: Final = 0.2
 _FIRST_PAUSE_S: Final = 1.0
 _LONGEST_PAUSE_S: Final = 300.0
+
+_STATUS_EVERY_S: Final = 1.0
+_LAST_BUFFERS_S: Final = 60.0
+"""Longest wait for a learner to leave a complete run. It offers the final buffers before that."""
 
 
 def run_beside(
@@ -116,21 +130,8 @@ def _evaluate_and_export(
     """
     device = claim_device(settings.device)
     model = setup.build_model().to(device)
-    max_tokens = settings.max_tokens
-    is_default = max_tokens == EvaluatorSettings().max_tokens
-    if setup.trainer.architecture and device.type == "cpu" and is_default:
-        num_parameters = sum(parameter.numel() for parameter in model.parameters())
-        max_tokens = min(max_tokens, _CPU_BUDGET // num_parameters)
-    losses: list[float] = []
-
-    def measure() -> EvaluationResult:
-        length = setup.trainer.sequence_length
-        found = evaluate(
-            model, setup.corpus.held_out, sequence_length=length, max_tokens=max_tokens
-        )
-        losses.append(found.loss)
-        return found
-
+    measure = _measurer(model, setup, settings.max_tokens, device)
+    losses = []
     stop.defer_exit()
     last: PublishedCopy | None = None
     with Evaluator(
@@ -144,42 +145,43 @@ def _evaluate_and_export(
     ) as evaluator:
         if (first := evaluator.peek()) is not None and first.global_step > 0:
             # No copy is loaded yet, and every process of a run builds the same initial model.
-            initial = measure()
+            losses.append((initial := measure()).loss)
             if not seed_known:
                 _record(dataclasses.replace(first, global_step=0, num_tokens=0), initial, metrics)
         for last in evaluator:
-            _record(last, measure(), metrics)
+            losses.append((result := measure()).loss)
+            _record(last, result, metrics)
             if settings.once:
                 break
     if last is None:
         return EXIT_TERMINATED
-    _export(model, setup, settings, metrics, global_step=last.global_step, losses=losses)
-    return EXIT_OK if settings.once or last.is_final else EXIT_TERMINATED
-
-
-def _export(
-    model: Model,
-    setup: Setup,
-    settings: EvaluatorSettings,
-    metrics: Journal,
-    *,
-    global_step: int,
-    losses: list[float],
-) -> None:
-    folder = settings.run_dir / "model"
     metadata = {
         "run_id": setup.run.run_id,
-        "global_step": global_step,
+        "global_step": last.global_step,
         "evaluation_loss_before": losses[0],
         "evaluation_loss_after": losses[-1],
         "corpus_hash": setup.corpus.info.hash,
     }
+    folder = settings.run_dir / "model"
     export_model(model, folder, tokenizer=setup.corpus.tokenizer(), metadata=metadata)
-    metrics.write("export", global_step=global_step, folder=str(folder))
+    metrics.write("export", global_step=last.global_step, folder=str(folder))
     logger.info("the model is in %s", folder)
     if isinstance(url := settings.upload_to, Url):
         upload_model(folder, url)
         logger.info("the model is also in %s", url)
+    return EXIT_OK if settings.once or last.is_final else EXIT_TERMINATED
+
+
+def _measurer(
+    model: Model, setup: Setup, max_tokens: int, device: torch.device
+) -> Callable[[], EvaluationResult]:
+    is_default = max_tokens == EvaluatorSettings().max_tokens
+    if setup.trainer.architecture and device.type == "cpu" and is_default:
+        num_parameters = sum(parameter.numel() for parameter in model.parameters())
+        max_tokens = min(max_tokens, _CPU_BUDGET // num_parameters)
+    length = setup.trainer.sequence_length
+    held_out = setup.corpus.held_out
+    return partial(evaluate, model, held_out, sequence_length=length, max_tokens=max_tokens)
 
 
 def _record(copy: PublishedCopy, result: EvaluationResult, metrics: Journal) -> None:
@@ -195,6 +197,67 @@ def _record(copy: PublishedCopy, result: EvaluationResult, metrics: Journal) -> 
         logger.warning("the run's curves lack global step %d: %s", step, error)
     what = "text" if result.accuracy is None else f"images, accuracy {result.accuracy:.1%}"
     logger.info("global step %d: %.4f nats per token on held-out %s", step, result.loss, what)
+
+
+def run_exporter(settings: EvaluatorSettings, stop: StopRequest, metrics: Journal) -> int:
+    """Exports the published model once the run is complete or this process is asked to stop.
+
+    This is for a user's own model, which the evaluator cannot measure. With ``once``, it exports at
+    once. Returns the exit code.
+
+    Raises:
+        DilocoError: a permanent refusal, or the export failed.
+    """
+    if not settings.evaluate_command.strip():
+        logger.info("the learners train a model of their own, which this process only exports")
+    stop.defer_exit()
+    is_done = settings.once or asyncio.run(_wait_for_end(settings, stop))
+    try:
+        model = download(settings.address, settings.security(), TIMEOUT_S, settings.run_dir)
+    except DilocoError as error:
+        if is_done or is_fatal(error):
+            raise
+        logger.warning("stopping without an export: %s", error)
+        return EXIT_TERMINATED
+    folder = settings.run_dir / "model"
+    write_export(model, folder)
+    metrics.write("export", global_step=model.global_step, folder=str(folder))
+    logger.info("the model of global step %d is in %s", model.global_step, folder)
+    if settings.upload_to is not None:
+        write_export(model, settings.upload_to)
+        logger.info("the model is also in %s", settings.upload_to)
+    return EXIT_OK if is_done else EXIT_TERMINATED
+
+
+async def _wait_for_end(settings: EvaluatorSettings, stop: StopRequest) -> bool:
+    """Returns True when the run is complete, or False on a stop request."""
+    security = settings.security()
+    transports = [GrpcTransport(x, security) for x in read_addresses(settings.address)]
+    give_up = None
+    try:
+        while not stop.is_set():
+            for status in await asyncio.gather(*map(_status, transports)):
+                if status is not None and status.state == "complete":
+                    give_up = give_up or time.monotonic() + _LAST_BUFFERS_S
+                    is_training = any(x.state in {"joined", "live"} for x in status.learners)
+                    if not is_training or time.monotonic() >= give_up:
+                        return True
+            await asyncio.sleep(_STATUS_EVERY_S)
+        return False
+    finally:
+        for transport in transports:
+            await transport.aclose()
+
+
+async def _status(transport: GrpcTransport) -> admin_pb2.GetStatusResponse | None:
+    """Returns the status of a leader; None for a standby or an unreachable synchronizer."""
+    try:
+        status = await transport.get_status()
+    except DilocoError as error:
+        if is_fatal(error):
+            raise
+        return None
+    return status if status.role in {"", "leading"} else None
 
 
 def run_evaluator(settings: EvaluatorSettings, stop: StopRequest) -> int:

@@ -27,11 +27,15 @@ from decoupled_diloco.values.urls import Url
 from learner_client.checkpoint.training_state import sha256_of
 from learner_client.model.safetensors_io import LazyTensor, iter_file
 from learner_client.published.export import MODEL_FILE, occupied, weights_in, write_files
-from learner_client.train.architecture import CONFIG_FILE, GENERATION_FILE, Architecture
 from learner_client.train.hf_model import HFModel, build_hf_model
 from learner_client.train.hub import read_object
 from learner_client.train.model import Model, empty_model
-from learner_client.train.model_config import ModelConfig
+from learner_client.train.model_config import (
+    CONFIG_FILE,
+    GENERATION_FILE,
+    Architecture,
+    ModelConfig,
+)
 from learner_client.train.tokenizer import Tokenizer, load_tokenizer
 
 FORMAT_VERSION: Final = 1
@@ -198,7 +202,6 @@ def load_model(directory: Path) -> LoadedModel:
                 Reason.RUN_NOT_FOUND,
                 f"no exported model in {directory}: {name} is missing; "
                 "give the model folder of a finished run",
-                path=directory,
             )
     section = _read_section(directory / CONFIG_FILE)
     with storage_errors(weights := directory / MODEL_FILE, "reading"):
@@ -228,7 +231,6 @@ def _load_preset(directory: Path, shape: Mapping[str, Any]) -> Model:
         raise UsageError(
             Reason.LAYOUT_MISMATCH,
             f"{directory / MODEL_FILE} does not fit {CONFIG_FILE}: {problem}; export it again",
-            path=directory,
         ) from error
     model = empty_model(config)
     model.load_state_dict(state)
@@ -256,7 +258,6 @@ def _foreign(path: Path) -> UsageError:
         Reason.CONFIG_INVALID,
         f"{path} was not written by this version of diloco (section '{_SECTION}', format "
         f"{FORMAT_VERSION}, is missing or damaged); give the model folder of a finished run",
-        path=path,
     )
 
 
@@ -265,5 +266,4 @@ def _damaged(path: Path) -> UsageError:
         Reason.STORE_CORRUPT,
         f"{path} is damaged: its bytes are not those that {CONFIG_FILE} records; "
         "copy or export the model again",
-        path=path,
     )

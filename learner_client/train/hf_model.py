@@ -12,8 +12,8 @@ from torch import Tensor, nn
 
 from decoupled_diloco.errors import Reason, UsageError
 from learner_client.errors import some_of
-from learner_client.train.architecture import CONFIG_FILE, Architecture
 from learner_client.train.hub import read_object
+from learner_client.train.model_config import CONFIG_FILE, Architecture
 
 _SHARED_WITH_INNER: Final = ("_modules", "_parameters", "_buffers", "_non_persistent_buffers_set")
 _ONE_FILE: Final = 1 << 62

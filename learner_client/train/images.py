@@ -1,45 +1,72 @@
-"""Labelled images to train on: scikit-learn's digits, or ``.npz`` files of your own."""
+"""A corpus of labelled images: scikit-learn's digits, or ``.npz`` files of your own.
+
+The folder is that of ``corpus``. Its two files hold one record per image: the pixels, row by row
+with channels last, and then the label.
+"""
 
 import zipfile
 import zlib
 from collections.abc import Sequence
-from dataclasses import astuple, dataclass
+from pathlib import Path
 from typing import Final
 
 import numpy as np
 import numpy.typing as npt
 
 from decoupled_diloco.errors import Reason, UsageError
-from learner_client.train.sources.expansion import expand
+from decoupled_diloco.text import without_credentials
+from learner_client.train.corpus import CorpusInfo, ImageShape, describe, new_corpus
+from learner_client.train.sources.listing import expand
 from learner_client.train.sources.streams import DataFile
+from learner_client.train.tokens.assembly import HELD_OUT_FILE, TRAIN_FILE
+from learner_client.train.tokens.index import DTYPES, dtype_for
 
 DIGITS: Final = "scikit-learn digits"
+_HELD_OUT_ONE_IN: Final = 5
+
+
+_MAX_HELD_OUT: Final = 10_000
+
 _MAX_CLASSES: Final = 1 << 16
 
 Labelled = tuple[npt.NDArray[np.uint8], npt.NDArray[np.int64]]
 """Pixels ``[N, height, width, channels]`` and labels ``[N]``."""
 
 
-@dataclass(frozen=True, slots=True)
-class ImageShape:
-    """The size of every image of a corpus.
+def write_image_corpus(sources: Sequence[str], destination: Path) -> CorpusInfo:
+    """Writes the corpus folder of a vision run; a fifth is held out, at most 10,000 images.
 
     Raises:
-        ValueError: a size is not positive.
+        UsageError: DATA_EMPTY with fewer than five images; see `read_images` and `new_corpus`.
     """
-
-    height: int
-    width: int
-    channels: int
-
-    def __post_init__(self) -> None:
-        if min(astuple(self)) <= 0:
-            raise ValueError(f"{self} is not the size of an image")
-
-    @property
-    def num_values(self) -> int:
-        """Pixels times channels."""
-        return self.height * self.width * self.channels
+    images, labels = read_images(sources)
+    num_held_out = min(len(images) // _HELD_OUT_ONE_IN, _MAX_HELD_OUT)
+    if not num_held_out:
+        raise UsageError(
+            Reason.DATA_EMPTY, f"{len(images)} images are too few to hold some out; give more"
+        )
+    num_classes = int(labels.max()) + 1
+    dtype = dtype_for(num_classes)
+    records = np.column_stack((images.reshape(len(images), -1), labels.astype(dtype)))
+    # Data sets come sorted by class or cycling through the classes, which would give each shard
+    # classes of its own. RandomState is the generator that no release of numpy changes.
+    records = records[np.random.RandomState(0).permutation(len(records))]
+    held_out, train = np.split(records.astype(DTYPES[dtype], copy=False), [num_held_out])
+    info = CorpusInfo(
+        hash="",
+        num_tokens=train.size,
+        num_held_out_tokens=held_out.size,
+        vocab_size=num_classes,
+        dtype=dtype,
+        tokenizer="",
+        sources=tuple(map(without_credentials, sources)) or (DIGITS,),
+        num_documents=len(images),
+        images=ImageShape(*images.shape[1:]),
+    )
+    with new_corpus(destination) as building:
+        (building / TRAIN_FILE).write_bytes(train.data)
+        (building / HELD_OUT_FILE).write_bytes(held_out.data)
+        return describe(building, info)
 
 
 def read_images(sources: Sequence[str]) -> Labelled:
@@ -107,5 +134,4 @@ def _unfit(path: str, why: str) -> UsageError:
         Reason.DATA_MISMATCH,
         f"a vision model cannot train on {path}: {why}; give .npz files with 'images' (uint8 "
         f"[N, height, width] or with channels last) and 'labels' ([N], 0 to {_MAX_CLASSES - 1})",
-        path=path,
     )

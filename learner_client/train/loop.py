@@ -3,10 +3,11 @@
 import logging
 import os
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import closing
 from dataclasses import replace
 from functools import partial
+from typing import Final
 
 import torch
 
@@ -20,9 +21,8 @@ from learner_client.learner import Learner
 from learner_client.model.inner_state import OptimizerState
 from learner_client.monitoring.journal import LearnerJournal
 from learner_client.step.readings import LateNumber
-from learner_client.train.data import leased_batches
+from learner_client.train.data import Batch, leased_batches
 from learner_client.train.device import claim_device, upload
-from learner_client.train.model import Model
 from learner_client.train.optimizer import RunSchedule, build_optimizer, inner_step
 from learner_client.train.setup import Setup, setup_of
 from learner_client.train.stopping import StopRequest
@@ -30,119 +30,93 @@ from learner_client.transport.run_info import wait_for_settings
 
 logger = logging.getLogger(__name__)
 
-
-Batch = tuple[torch.Tensor, torch.Tensor]
-"""Inputs and targets, see ``data.batch_of``. Each target counts as a token, so an image as one."""
+_SKIPPED: Final = "%d inner steps skipped: the gradient is not finite; lower the learning rate"
 
 
-class Trainer:
-    """Trains one learner until the run is complete or the process is asked to stop."""
-
-    def __init__(
-        self, setup: Setup, settings: LearnerSettings, journal: LearnerJournal, stop: StopRequest
-    ) -> None:
-        self._setup = setup
-        self._settings = settings
-        self._journal = journal
-        self._stop = stop
-        self._device = claim_device(settings.device)
-        self._model: Model = setup.build_model().to(self._device)
-        self._optimizer = build_optimizer(self._model, setup.trainer)
-        self._inner_state = OptimizerState(self._model, self._optimizer)
-        run = setup.run
-        self._clock = ScheduleClock(run.num_fragments / run.sync_interval, float(run.num_fragments))
-        self._is_taken = LateNumber()
-        self._num_skipped = 0
-
-    def run(self) -> int:
-        """Joins, trains and leaves. Returns the exit code, and raises like `train`."""
-        settings = self._settings
-        if isinstance(settings.snapshots, Url):
-            objects.check_writable(settings.snapshots)
-        checkpoints = settings.checkpoints or settings.find_default_checkpoints(os.environ)
-        learner = Learner(
-            self._model,
-            learner_id=settings.learner_id,
-            run_id=settings.run_id or self._setup.run.run_id,
-            inner_state=self._inner_state,
-            stateful={"data": self._clock},
-            join_timeout_s=settings.join_timeout_s,
-            journal=self._journal,
-            # This loop does its own pacing.
-            _environ=replace(settings, checkpoints=checkpoints, pace=0, slow=1),
-        )
-        trackers_of = partial(Trackers, folder=settings.run_dir, name=settings.learner_id)
-        with learner, trackers_of(learner, settings.tracker) as trackers:
-            self._train(learner, trackers)
-            was_drained = learner.draining
-        overhead = learner.overhead
-        logger.info(
-            "%d steps; inside learner.step: median %.2f ms, p99 %.2f ms, %.2f %% of the loop",
-            overhead.num_steps,
-            overhead.median_s * 1e3,
-            overhead.p99_s * 1e3,
-            overhead.share * 100,
-        )
-        if learner.finished:
-            return EXIT_OK
-        return self._settings.drained_exit_code if was_drained else EXIT_TERMINATED
-
-    def _train(self, learner: Learner, trackers: Trackers) -> None:
-        run = self._setup.run
-        learner.trace.trainer(self._device.type, self._clock.state_dict(), run, learner.branch_step)
-        self._schedule = RunSchedule(self._setup.trainer, run, learner.branch_step)
-        next_batch = self._batches(learner)
-        shard = learner.shard
-        self._stop.defer_exit()
-        while not (learner.finished or learner.draining or self._stop.is_set()):
-            began = time.perf_counter()
-            if learner.shard != shard:  # A new leader has reassigned the old shard.
-                next_batch = self._batches(learner)
-                shard = learner.shard
-            batch = next_batch()
-            if batch is None:
-                break
-            inputs, targets = batch
-            loss = self._inner_step(learner, inputs, targets)
-            self._stop.wait(self._settings.pause_after(time.perf_counter() - began))
+def _run(
+    setup: Setup, settings: LearnerSettings, journal: LearnerJournal, stop: StopRequest
+) -> int:
+    """Joins, trains and leaves. Returns the exit code, and raises like `train`."""
+    run = setup.run
+    device = claim_device(settings.device)
+    model = setup.build_model().to(device)
+    optimizer = build_optimizer(model, setup.trainer)
+    clock = ScheduleClock(run.num_fragments / run.sync_interval, float(run.num_fragments))
+    if isinstance(settings.snapshots, Url):
+        objects.check_writable(settings.snapshots)
+    checkpoints = settings.checkpoints or settings.find_default_checkpoints(os.environ)
+    learner = Learner(
+        model,
+        learner_id=settings.learner_id,
+        run_id=settings.run_id or run.run_id,
+        inner_state=OptimizerState(model, optimizer),
+        stateful={"data": clock},
+        join_timeout_s=settings.join_timeout_s,
+        journal=journal,
+        # This loop does its own pacing.
+        _environ=replace(settings, checkpoints=checkpoints, pace=0, slow=1),
+    )
+    trackers_of = partial(Trackers, folder=settings.run_dir, name=settings.learner_id)
+    was_taken = LateNumber()
+    num_skipped = 0
+    with learner, trackers_of(learner, settings.tracker) as trackers:
+        learner.trace.trainer(device.type, clock.state_dict(), run, learner.branch_step)
+        schedule = RunSchedule(setup.trainer, run, learner.branch_step)
+        for began, (inputs, targets) in _batches(setup, learner, stop):
+            position = clock.read(learner.global_step)
+            has_tokens = run.total_tokens and learner.settings.has_end
+            rate = schedule.rate_at(position, learner.progress if has_tokens else None)
+            batch = upload(inputs, device), upload(targets, device)
+            loss, is_taken = inner_step(model, optimizer, batch, rate, setup.trainer)
+            if was_taken.read(is_taken) == 0:  # It would have corrupted the optimizer's state.
+                num_skipped += 1
+                if num_skipped.bit_count() == 1:
+                    logger.warning(_SKIPPED, num_skipped)
+            stop.wait(settings.pause_after(time.perf_counter() - began))
             learner.step(num_tokens=targets.numel(), loss=loss)
             trackers.log(loss=loss)
+        was_drained = learner.draining
+    overhead = learner.overhead
+    logger.info(
+        "%d steps; inside learner.step: median %.2f ms, p99 %.2f ms, %.2f %% of the loop",
+        overhead.num_steps,
+        overhead.median_s * 1e3,
+        overhead.p99_s * 1e3,
+        overhead.share * 100,
+    )
+    if learner.finished:
+        return EXIT_OK
+    return settings.drained_exit_code if was_drained else EXIT_TERMINATED
 
-    def _batches(self, learner: Learner) -> Callable[[], Batch | None]:
-        """Returns a function for the next batch, which returns None when the data ends."""
-        trainer = self._setup.trainer
-        run = self._setup.run
-        if run.data_mode == "leases":
-            leased = leased_batches(self._setup.corpus, learner.data, trainer, run.data_length)
-            return lambda: leased(self._stop.is_set)
-        learner.trace.shard(learner.shard, learner.local_step)
-        batches = self._setup.batches(learner.shard, learner.local_step)
 
-        def next_batch() -> Batch | None:
-            batch = batches.next_batch_unless(self._stop.is_set)
-            learner.record_epochs(batches.position * trainer.batch_size / batches.num_windows)
-            return batch
+def _batches(setup: Setup, learner: Learner, stop: StopRequest) -> Iterator[tuple[float, Batch]]:
+    """Yields when each step began and its batch, until the run, the data or the process ends."""
+    shard = learner.shard
+    next_batch = _open_data(setup, learner)
+    stop.defer_exit()
+    while not (learner.finished or learner.draining or stop.is_set()):
+        began = time.perf_counter()
+        if learner.shard != shard:  # A new leader has reassigned the old shard.
+            shard = learner.shard
+            next_batch = _open_data(setup, learner)
+        if (batch := next_batch(stop.is_set)) is None:
+            return
+        yield began, batch
 
-        return next_batch
 
-    def _inner_step(
-        self, learner: Learner, inputs: torch.Tensor, targets: torch.Tensor
-    ) -> float | torch.Tensor:
-        """One step of the inner optimizer; returns the loss in nats per token."""
-        trainer = self._setup.trainer
-        position = self._clock.read(learner.global_step)
-        has_tokens = self._setup.run.total_tokens and learner.settings.has_end
-        rate = self._schedule.rate_at(position, learner.progress if has_tokens else None)
-        batch = upload(inputs, self._device), upload(targets, self._device)
-        loss, is_taken = inner_step(self._model, self._optimizer, batch, rate, trainer)
-        if self._is_taken.read(is_taken) == 0:  # It would have corrupted the optimizer's state.
-            self._num_skipped += 1
-            if self._num_skipped.bit_count() == 1:
-                logger.warning(
-                    "%d inner steps skipped: the gradient is not finite; lower the learning rate",
-                    self._num_skipped,
-                )
-        return loss
+def _open_data(setup: Setup, learner: Learner) -> Callable[[Callable[[], bool]], Batch | None]:
+    """Returns a function like `ShardedBatches.next_batch_unless` for the learner's data."""
+    if setup.run.data_mode == "leases":
+        return leased_batches(setup.corpus, learner.data, setup.trainer, setup.run.data_length)
+    learner.trace.shard(learner.shard, learner.local_step)
+    batches = setup.batches(learner.shard, learner.local_step)
+
+    def next_batch_unless(give_up: Callable[[], bool]) -> Batch | None:
+        batch = batches.next_batch_unless(give_up)
+        learner.record_epochs(batches.position * batches.batch_size / batches.num_windows)
+        return batch
+
+    return next_batch_unless
 
 
 def train(settings: LearnerSettings, stop: StopRequest) -> int:
@@ -163,4 +137,4 @@ def train(settings: LearnerSettings, stop: StopRequest) -> int:
             settings.address, timeout_s=settings.join_timeout_s, security=settings.security()
         )
         setup = setup_of(run, settings.run_dir / "data", settings.data_cache_mb)
-        return Trainer(setup, settings, journal, stop).run()
+        return _run(setup, settings, journal, stop)

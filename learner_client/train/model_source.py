@@ -8,20 +8,21 @@ from typing import Any, Final
 
 from decoupled_diloco import presence
 from decoupled_diloco.errors import Reason, UsageError
-from learner_client.train.architecture import (
+from learner_client.train.corpus import CorpusInfo
+from learner_client.train.hub import find_files, invalid_source, read_object
+from learner_client.train.model_config import (
     CONFIG_FILE,
     GENERATION_FILE,
     MODEL_FOLDER,
     ORIGIN_FILE,
     check_length,
 )
-from learner_client.train.corpus import CorpusInfo
-from learner_client.train.hub import find_files, invalid_source, read_object
 from learner_client.train.presets import PRESETS
 from learner_client.train.settings import TrainSettings
 from learner_client.train.tokenizer import Tokenizer
 
 _WEIGHTS_FILE: Final = "model.safetensors"
+_WEIGHTS_SUFFIXES: Final = (".safetensors", ".bin", ".pt", ".gguf")
 _INDEX_FILE: Final = "model.safetensors.index.json"
 
 
@@ -44,12 +45,7 @@ class ModelSource:
             raise invalid_source(setting, source, f"is a preset; give --preset {source} instead")
         hf_model.import_transformers()
         names = (CONFIG_FILE, GENERATION_FILE)
-        is_config = presence.is_file(path) and path.suffix not in {
-            ".safetensors",
-            ".bin",
-            ".pt",
-            ".gguf",
-        }
+        is_config = presence.is_file(path) and path.suffix not in _WEIGHTS_SUFFIXES
         self._files = {CONFIG_FILE: path} if is_config else find_files(setting, source, names)
         if CONFIG_FILE not in self._files:
             raise invalid_source(setting, source, f"has no {CONFIG_FILE}; give a model's folder")
@@ -106,11 +102,9 @@ class ModelSource:
 
 
 def _find_weights(source: str) -> dict[str, Path]:
-    files = find_files("init_from", source, [_WEIGHTS_FILE])
-    if files:
+    if files := find_files("init_from", source, [_WEIGHTS_FILE]):
         return files
-    files = find_files("init_from", source, [_INDEX_FILE])
-    if not files:
+    if not (files := find_files("init_from", source, [_INDEX_FILE])):
         raise invalid_source(
             "init_from",
             source,

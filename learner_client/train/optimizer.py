@@ -13,8 +13,7 @@ from decoupled_diloco.settings import RunSettings
 from learner_client.model.devices import has_streams
 from learner_client.train.device import compute_precision
 from learner_client.train.hf_model import HFModel
-from learner_client.train.layers import Attention, Expert, SwiGLU
-from learner_client.train.model import Model, token_loss
+from learner_client.train.model import Attention, Expert, Model, SwiGLU, token_loss
 from learner_client.train.settings import TrainSettings
 
 

@@ -1,11 +1,11 @@
-"""Uses a corpus that was prepared elsewhere, in a shared folder or in object storage."""
+"""Writes a run's data folder: from text, from images, or from a corpus prepared elsewhere."""
 
 import dataclasses
 import os
 import shutil
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.text import without_credentials
@@ -17,14 +17,21 @@ from learner_client.train.corpus import (
     new_corpus,
     open_corpus,
     parse_info,
+    write_corpus,
 )
-from learner_client.train.sources.streams import (
-    FIRST_CONTACT_S,
-    DataFile,
-    is_http,
-)
+from learner_client.train.images import write_image_corpus
+from learner_client.train.model_source import ModelSource
+from learner_client.train.presets import preset_named
+from learner_client.train.settings import TrainSettings
+from learner_client.train.sources.streams import FIRST_CONTACT_S, DataFile, is_http
 from learner_client.train.sources.summary import SUMMARY_FILE
-from learner_client.train.tokenizer import BYTES, CONFIG_FILE, TOKENIZER_FILE, Tokenizer
+from learner_client.train.tokenizer import (
+    BYTES,
+    CONFIG_FILE,
+    TOKENIZER_FILE,
+    Tokenizer,
+    build_tokenizer,
+)
 from learner_client.train.tokens.assembly import HELD_OUT_FILE, TRAIN_FILE
 from learner_client.train.tokens.index import DIGESTS_FILE, INDEX_FILE, ShardIndex
 
@@ -34,19 +41,51 @@ _COPIED: Final = (
 )
 
 
+def write_corpus_for(
+    trainer: TrainSettings,
+    sources: Sequence[str],
+    destination: Path,
+    **options: Any,  # noqa: ANN401 - those of write_corpus
+) -> CorpusInfo:
+    """Writes a run's data folder.
+
+    Raises like `write_corpus`, `write_image_corpus`, `adopt_corpus` and `ModelSource`.
+    """
+    prepared = prepared_info(sources)
+    has_images = bool(preset_named(trainer.preset).patches_per_side)
+    for name in ("data_weights", "held_out_data"):
+        if options.get(name) and (prepared or has_images):
+            raise UsageError(
+                Reason.CONFIG_CONFLICT,
+                f"{name} does not apply to images or to a prepared corpus; leave it out",
+            )
+    if has_images and not prepared:
+        return write_image_corpus(sources, destination)
+    model = ModelSource(trainer) if trainer.architecture else None
+    tokenizer = build_tokenizer(trainer.tokenizer)
+    if model:
+        if not model.has_own_tokenizer:
+            model.check_vocabulary(tokenizer.vocab_size)
+        options["add_files"] = model.save
+    if prepared:
+        return adopt_corpus(sources[0], prepared, destination, tokenizer, options.get("add_files"))
+    length = trainer.sequence_length
+    return write_corpus(sources, destination, tokenizer, sequence_length=length, **options)
+
+
 def prepared_info(sources: Sequence[str]) -> CorpusInfo | None:
     """Returns the description of the corpus folder that is the only source, if it is one.
 
     Raises:
         DilocoError: DATA_MISMATCH if it is damaged; and as `DataFile.open`.
     """
-    if len(sources) != 1 or not _may_be_folder(sources[0]):
-        return None
-    file = _file_in(sources[0], INFO_FILE)
+    source = sources[0] if len(sources) == 1 else ""
+    may_be_folder = source.endswith("/") if is_http(source) else source and "::" not in source
+    file = _file_in(source, INFO_FILE) if may_be_folder else None
     if file is None or b'"num_held_out_tokens"' not in file.head():
         return None
     with file.open() as stream:
-        return parse_info(stream.read(), without_credentials(sources[0]))
+        return parse_info(stream.read(), without_credentials(source))
 
 
 def adopt_corpus(
@@ -89,10 +128,6 @@ def adopt_corpus(
         if add_files:
             add_files(building, info, corpus.tokenizer())
     return info
-
-
-def _may_be_folder(source: str) -> bool:
-    return source.endswith("/") if is_http(source) else bool(source) and "::" not in source
 
 
 def _root(source: str) -> str:

@@ -75,6 +75,5 @@ def preset_named(name: str) -> Preset:
         raise UsageError(
             Reason.CONFIG_INVALID,
             f"there is no model preset '{name}': choose one of {', '.join(PRESETS)}{hint}",
-            preset=name,
         )
     return preset

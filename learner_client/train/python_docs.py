@@ -61,7 +61,6 @@ def python_docs(folder: Path | None = None) -> Iterator[str]:
             Reason.DATA_MISSING,
             f"the standard library at {root} carries no documentation sources; "
             "give your own text with --data",
-            path=root,
         )
 
 

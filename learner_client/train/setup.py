@@ -5,11 +5,10 @@ from pathlib import Path
 
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.settings import RunSettings
-from learner_client.train.architecture import Architecture
 from learner_client.train.corpus import Corpus, open_corpus
 from learner_client.train.data import ShardedBatches
 from learner_client.train.model import Model, build_model
-from learner_client.train.model_config import ModelConfig, model_for
+from learner_client.train.model_config import Architecture, ModelConfig, model_for
 from learner_client.train.settings import TrainSettings
 from learner_client.train.tokens.cache import CACHE_MB
 
@@ -29,16 +28,15 @@ class Setup:
 
     def batches(self, shard: int, position: int) -> ShardedBatches:
         """The batches of a shard from a position on; raises as `ShardedBatches`."""
-        batches = ShardedBatches(
+        return ShardedBatches(
             self.corpus,
             shard=shard,
             num_shards=self.run.num_learners,
             batch_size=self.trainer.batch_size,
             sequence_length=self.trainer.sequence_length,
             seed=self.trainer.seed,
+            position=position,
         )
-        batches.position = position
-        return batches
 
 
 def setup_of(run: RunSettings, data: Path, cache_mb: float = CACHE_MB) -> Setup:

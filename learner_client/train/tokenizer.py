@@ -116,7 +116,6 @@ class HFTokenizer:
                 Reason.CONFIG_INVALID,
                 f"tokenizer file {path} cannot be read ({error.strerror}); "
                 f"give a folder, a name on the Hugging Face hub, a tokenizer.json, or '{BYTES}'",
-                path=path,
             ) from error
         if companions is None:
             names = _COMPANIONS if path.name == TOKENIZER_FILE else ()
@@ -128,8 +127,7 @@ class HFTokenizer:
         self.end_of_text = self._find_end_of_text()
 
     def _find_end_of_text(self) -> int | None:
-        named = self._config.get("eos_token")
-        for token in (named.get("content") if isinstance(named, dict) else named, *_END_OF_TEXT):
+        for token in (self._config.get("eos_token"), *_END_OF_TEXT):
             if isinstance(token, str) and (found := self._tokenizer.token_to_id(token)) is not None:
                 self._config["eos_token"] = token
                 return int(found)
@@ -142,9 +140,7 @@ class HFTokenizer:
 
     def encode(self, text: str) -> TokenArray:
         """Returns the token ids of ``text``, without special tokens added."""
-        return np.asarray(
-            self._tokenizer.encode(text, add_special_tokens=False).ids, dtype=np.uint32
-        )
+        return self.encode_batch([text])[0]
 
     def encode_batch(self, texts: Sequence[str]) -> list[TokenArray]:
         """Encodes several texts in parallel."""
@@ -194,7 +190,6 @@ def _parse(path: Path, content: bytes) -> Any:  # noqa: ANN401 - a class of an o
             Reason.CONFIG_INVALID,
             f"tokenizer {path} needs the Python package tokenizers: "
             f"pip install tokenizers, or use tokenizer '{BYTES}'",
-            path=path,
         ) from error
     try:
         # A file that was saved for fine-tuning would cut or pad every document.
@@ -206,7 +201,6 @@ def _parse(path: Path, content: bytes) -> Any:  # noqa: ANN401 - a class of an o
         raise UsageError(
             Reason.CONFIG_INVALID,
             f"{path} is not a Hugging Face tokenizer.json: {error}",
-            path=path,
         ) from error
 
 
@@ -251,6 +245,5 @@ def load_tokenizer(name: str, folder: Path) -> Tokenizer | None:
             Reason.DATA_MISMATCH,
             f"{folder / TOKENIZER_FILE} is not the tokenizer of this folder "
             f"({tokenizer.name} where {name} is recorded); restore the file",
-            path=folder / TOKENIZER_FILE,
         )
     return tokenizer

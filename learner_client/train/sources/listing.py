@@ -1,26 +1,37 @@
-"""Lists the files that sources give, with all that is needed to read each of them alone."""
+"""Expands paths, folders, patterns and URLs into files, with all that is needed to read each."""
 
 import glob
 import os
 import posixpath
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final, NamedTuple
 
+from decoupled_diloco import presence
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.text import without_credentials
-from learner_client.train.sources.expansion import expand
-from learner_client.train.sources.formats import Format
+from learner_client.train.sources.formats import SHARD_SUFFIXES, Format
 from learner_client.train.sources.manifests import refuse_streaming_format
-from learner_client.train.sources.names import incomplete_series, series_of
+from learner_client.train.sources.names import Split, incomplete_series, is_documentation, series_of
 from learner_client.train.sources.records import holds_ids
 from learner_client.train.sources.selection import REQUESTS_AT_ONCE, Selection
-from learner_client.train.sources.splits import Split
-from learner_client.train.sources.streams import DataFile
+from learner_client.train.sources.streams import (
+    FIRST_CONTACT_S,
+    DataFile,
+    IncompleteFileError,
+    is_http,
+    read_errors,
+    retried,
+    suffix_of,
+)
 from learner_client.train.sources.token_shards import AUTO, ShardLayout, layout_of, unknown_width
 
+_MATCHED_FOLDER: Final = "a folder, which a pattern enters only with **"
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+
+@dataclass(frozen=True, slots=True)
 class ListedFile:
     """A file to read.
 
@@ -108,7 +119,6 @@ def _choose(source: str, text_field: str, split: Split, listing: Listing) -> dic
                 Reason.DATA_MISSING,
                 f"dataset {name} is not one whole series: {gap}; download what is missing and "
                 "remove what is outdated, or choose the files with a pattern",
-                path=name,
             )
     listing.skipped |= skipped | selection.skipped
     return {by_path[x]: kind for x, kind in selection.formats.items()}
@@ -116,29 +126,17 @@ def _choose(source: str, text_field: str, split: Split, listing: Listing) -> dic
 
 def _describe_files(
     chosen: dict[DataFile, Format], source: int, text_field: str, token_dtype: str
-) -> list[ListedFile]:
+) -> Iterator[ListedFile]:
     shards = [file for file, kind in chosen.items() if kind is Format.TOKENS]
     with ThreadPoolExecutor(REQUESTS_AT_ONCE) as pool:
         layouts = dict(pool.map(lambda file: (file, layout_of(file, token_dtype)), shards))
     # The first record speaks for its source, because a look into a remote table downloads it.
-    has_ids: dict[Format, bool | None] = {
-        Format.TOKENS: True,
-        Format.TEXT: False,
-        Format.CSV: False,
-    }
+    has_ids = {Format.TOKENS: True, Format.TEXT: False, Format.CSV: False}
     for file, kind in chosen.items():
-        if has_ids.get(kind) is None:
-            has_ids[kind] = holds_ids(file, kind, text_field)
-    return [
-        ListedFile(
-            file=file,
-            format=kind,
-            source=source,
-            holds_ids=bool(has_ids[kind]),
-            layout=layouts.get(file),
-        )
-        for file, kind in chosen.items()
-    ]
+        if kind not in has_ids and (found := holds_ids(file, kind, text_field)) is not None:
+            has_ids[kind] = found
+    for file, kind in chosen.items():
+        yield ListedFile(file, kind, source, has_ids.get(kind, False), layouts.get(file))
 
 
 def _check_widths(listed_files: Sequence[ListedFile]) -> None:
@@ -149,3 +147,109 @@ def _check_widths(listed_files: Sequence[ListedFile]) -> None:
             series = posixpath.dirname(listed.file.name), series_of(listed.file.name)
             if widths.setdefault(series, width := listed.layout.dtype.itemsize) != width:
                 raise unknown_width(listed.file, "it looks unlike the other shards of its series")
+
+
+class Expansion(NamedTuple):
+    """The entries that one source names.
+
+    Attributes:
+        files: its files, without hidden ones.
+        folder: its path, if it is a folder.
+        skipped: the reason for each entry that is not a file, by name.
+    """
+
+    files: list[DataFile]
+    folder: str | None
+    skipped: dict[str, str]
+
+
+def expand(source: str) -> Expansion:
+    """Lists one source.
+
+    Raises:
+        UsageError: DATA_MISSING, or DATA_BINARY for a broken link in place of a shard.
+    """
+    if not source:
+        raise UsageError(
+            Reason.DATA_MISSING, "a data source is empty; give files, folders, patterns or URLs"
+        )
+    name = without_credentials(source)
+    with read_errors(name):
+        list_files = _expand_url if "://" in source else _expand_path
+        found = retried(name, lambda: list_files(source), FIRST_CONTACT_S)
+    has_content = not all(is_documentation(x.path) for x in found.files)
+    if _MATCHED_FOLDER in found.skipped.values() and not has_content:
+        problem = f"pattern {name} matches folders but no data file; give the folders by name"
+    elif found.files or found.folder is not None:
+        return found
+    elif glob.has_magic(name):
+        problem = f"pattern {name} matches no file; quote it, and check it with ls"
+    elif os.path.exists(source):
+        problem = f"data source {name} is neither a file nor a folder; give files or folders"
+    else:
+        problem = f"data source {name} does not exist; check the path"
+    raise UsageError(Reason.DATA_MISSING, problem, path=name)
+
+
+def _expand_path(source: str) -> Expansion:
+    path = Path(source).expanduser()
+    if presence.is_dir(path):
+        paths = list(_walk(path, set()))
+    elif presence.exists(path):
+        paths = [path]
+    else:
+        paths = sorted(map(Path, glob.glob(str(path), recursive=True)))
+    files = [DataFile.local(str(x)) for x in paths if presence.is_file(x)]
+    skipped = (
+        {} if "**" in source else {str(x): _MATCHED_FOLDER for x in paths if presence.is_dir(x)}
+    )
+    for name in (str(x) for x in paths if not presence.exists(x)):
+        # The hub's cache consists of links, which break when a snapshot is copied without them.
+        if suffix_of(name) in SHARD_SUFFIXES:
+            raise IncompleteFileError(name, "it is a broken link", "restore or remove it")
+        skipped[name] = "a broken link"
+    return Expansion(files, str(path) if presence.is_dir(path) else None, skipped)
+
+
+def _walk(folder: Path, visited: set[Path]) -> Iterator[Path]:
+    """Yields the files of a folder before those of its subfolders, and follows links."""
+    visited.add(folder.resolve())
+    entries = sorted(x for x in folder.iterdir() if not x.name.startswith("."))
+    yield from (x for x in entries if not presence.is_dir(x))
+    for entry in entries:
+        if presence.is_dir(entry) and entry.resolve() not in visited:
+            yield from _walk(entry, visited)
+
+
+def _expand_url(source: str) -> Expansion:
+    import fsspec  # noqa: PLC0415 - slow to import, and needed only for URLs
+
+    filesystem, path = fsspec.core.url_to_fs(source)
+    folder = None
+    # Over HTTP, "?" begins a query, and any page with links would count as a folder.
+    if glob.has_magic(path.partition("?")[0] if is_http(path) else path):
+        entries = filesystem.glob(path, detail=True)
+    elif path.endswith("/") if is_http(path) else filesystem.isdir(path):
+        folder, listed = path, filesystem.find(path, detail=True)
+        entries = {x: listed[x] for x in listed if "/." not in "/" + x.removeprefix(path)}
+    else:
+        entries = {path: filesystem.info(path)}
+    names = sorted((x for x in entries if entries[x]["type"] == "file"), key=_folder_order)
+
+    def describe(name: str) -> DataFile:
+        # HTTP listings lack the sizes, which decide the choice of files and parts. A dead link is
+        # an error only if it is read.
+        asked = DataFile.ask(filesystem, name) if entries[name].get("size") is None else None
+        return asked or DataFile.remote(filesystem, name, entries[name])
+
+    with ThreadPoolExecutor(REQUESTS_AT_ONCE) as pool:
+        files = list(pool.map(describe, names))
+    folders = (x for x in entries if entries[x]["type"] == "directory" and "**" not in path)
+    shown = (without_credentials(filesystem.unstrip_protocol(x)) for x in folders)
+    return Expansion(files, folder, dict.fromkeys(shown, _MATCHED_FOLDER))
+
+
+def _folder_order(path: str) -> tuple[list[str], str]:
+    """Sorts like `_walk`, so that a local copy of a remote folder gives the same corpus."""
+    *folders, name = path.split("/")
+    return folders, name

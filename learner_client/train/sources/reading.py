@@ -119,7 +119,7 @@ class TokenReader:
                 yield record
                 continue
             mixed = f"record {number} of {counts.name} mixes text and token ids in one source"
-            problem = str(record) if isinstance(record, BadRecord) else mixed
+            problem = record.problem if isinstance(record, BadRecord) else mixed
             counts.num_bad_records += 1
             self.summary.first_bad_record = self.summary.first_bad_record or problem
             if counts.num_bad_records % _EARLY_CHECK_EVERY == 0:

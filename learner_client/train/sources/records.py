@@ -40,18 +40,9 @@ _Rows = Generator[tuple[str, Any]]
 
 @dataclass(frozen=True, slots=True)
 class BadRecord:
-    """A record without usable text.
-
-    Attributes:
-        problem: completes a sentence about the record, such as "is not JSON".
-        position: such as ``line 3 of a.jsonl``.
-    """
+    """A record without usable text. `read_records` begins the ``problem`` with its position."""
 
     problem: str
-    position: str = ""
-
-    def __str__(self) -> str:
-        return f"{self.position} {self.problem}"
 
 
 def read_plain(file: DataFile, on_bytes: OnBytes | None = None) -> Iterator[str]:
@@ -93,15 +84,17 @@ def read_records(
         closing(read(file, stream, text_field)) as rows,
     ):
         for count, (position, record) in enumerate(rows):
-            value = _content_of(record, text_field, f"{position} of {file.name}")
+            value = _content_of(record, text_field)
             if not isinstance(value, BadRecord):
                 has_text = True
-            elif not has_text:
+                yield value
+                continue
+            if not has_text:
                 first_problem = first_problem or f"{position} {value.problem}"
                 fields |= dict.fromkeys(record if isinstance(record, dict) else ())
                 if count >= _MAX_RECORDS_WITHOUT_FIELD and _lacks(text_field, fields):
                     break
-            yield value
+            yield BadRecord(f"{position} of {file.name} {value.problem}")
     # Such a file is a wrong one, whose few lines the bound on bad records would let pass.
     if first_problem and not has_text:
         if _lacks(text_field, fields) or _CHAT_FIELDS.intersection(fields):
@@ -118,31 +111,44 @@ def holds_ids(file: DataFile, file_format: Format, text_field: str) -> bool | No
         return next((not isinstance(record, str) for record in good), None)
 
 
-def _content_of(record: Any, text_field: str, position: str) -> str | Ids | BadRecord:  # noqa: ANN401 - JSON
-    value = _field_of(record, text_field) if isinstance(record, dict) else record
-    if isinstance(value, list) and value and type(value[0]) is int:
-        return _ids_of(value, record, position)
-    problem = _problem_of(value, text_field)
-    return BadRecord(problem, position) if problem else value
+def _content_of(record: object, text_field: str) -> str | Ids | BadRecord:
+    match record:
+        case BadRecord():
+            return record
+        case str():
+            return _checked(record)
+        case dict():
+            return _field_of(record, text_field)
+    return BadRecord("is not a JSON object")
 
 
-def _ids_of(values: list[Any], record: object, position: str) -> Ids | BadRecord:
-    mask = record.get(_MASK_FIELD) if isinstance(record, dict) else None
-    if isinstance(mask, list) and len(mask) == len(values):
-        values = list(itertools.compress(values, mask))
-    try:
-        return np.frombuffer(array.array("q", values), np.int64)
-    except TypeError, OverflowError:
-        return BadRecord("has a value that is not a token id", position)
-
-
-def _field_of(record: dict[str, Any], text_field: str) -> Any:  # noqa: ANN401 - JSON
+def _field_of(record: dict[str, Any], text_field: str) -> str | Ids | BadRecord:
     value: Any = record
     for name in _path_to(text_field, record):
         if not isinstance(value, dict) or name not in value:
             return BadRecord(f"has no field '{text_field}'")
         value = value[name]
-    return value
+    if isinstance(value, str):
+        return _checked(value)
+    if not (isinstance(value, list) and value and type(value[0]) is int):
+        found = "null" if value is None else f"a value of type {type(value).__name__}"
+        return BadRecord(f"has {found} in field '{text_field}'")
+    if isinstance(mask := record.get(_MASK_FIELD), list) and len(mask) == len(value):
+        value = list(itertools.compress(value, mask))
+    try:
+        return np.frombuffer(array.array("q", value), np.int64)
+    except TypeError, OverflowError:
+        return BadRecord("has a value that is not a token id")
+
+
+def _checked(text: str) -> str | BadRecord:
+    if "\0" in text:
+        return BadRecord("holds a NUL character")
+    try:
+        text.encode()
+    except UnicodeEncodeError:
+        return BadRecord("holds bytes that are not UTF-8, or half a surrogate pair")
+    return text
 
 
 def _path_to(text_field: str, names: Iterable[str]) -> list[str]:
@@ -157,21 +163,6 @@ def _lacks(text_field: str, names: Collection[str]) -> bool:
     return bool(names) and _path_to(text_field, names)[0] not in names
 
 
-def _problem_of(value: object, text_field: str) -> str:
-    if isinstance(value, BadRecord):
-        return value.problem
-    if not isinstance(value, str):
-        found = "null" if value is None else f"a value of type {type(value).__name__}"
-        return f"has {found} in field '{text_field}'"
-    if "\0" in value:
-        return "holds a NUL character"
-    try:
-        value.encode()
-    except UnicodeEncodeError:
-        return "holds bytes that are not UTF-8, or half a surrogate pair"
-    return ""
-
-
 def _no_field(file: DataFile, text_field: str, fields: Iterable[str], hint: str = "") -> UsageError:
     if _CHAT_FIELDS.intersection(fields):
         return unreadable(
@@ -184,7 +175,6 @@ def _no_field(file: DataFile, text_field: str, fields: Iterable[str], hint: str 
         Reason.DATA_EMPTY,
         f"data file {file.name} has no field '{text_field}' (fields: {listed}); {hint}name the "
         "field that holds the text with --text-field, or leave the file out with a pattern",
-        path=file.name,
     )
 
 
@@ -207,12 +197,7 @@ def _json_rows(file: DataFile, stream: IO[bytes], _text_field: str) -> _Rows:
         why = "is too large" if isinstance(error, MemoryError) else f"is not JSON ({error})"
         raise unreadable(file.name, f"{why}; write one object per line") from error
     for number, record in enumerate(document if isinstance(document, list) else [document], 1):
-        yield f"record {number}", _checked(record)
-
-
-def _checked(record: object) -> object:
-    is_record = isinstance(record, dict | str | BadRecord)
-    return record if is_record else BadRecord("is not a JSON object")
+        yield f"record {number}", record
 
 
 def _is_json_lines(head: str) -> bool:
@@ -232,7 +217,7 @@ def _json_lines(file: DataFile, lines: Iterable[str]) -> _Rows:
                 if content[0] in "{\0" and not line.endswith("\n"):
                     raise IncompleteFileError(file.name, f"line {number} is cut off") from error
                 record = BadRecord(f"is not JSON ({getattr(error, 'msg', error)})")
-            yield f"line {number}", _checked(record)
+            yield f"line {number}", record
 
 
 def _decode_line(line: str) -> object:
@@ -271,22 +256,19 @@ def _csv_rows(file: DataFile, stream: IO[bytes], text_field: str) -> _Rows:
             raise _no_field(file, text_field, names, "put the column names in the first line, ")
         quote = None if delimiter == "\t" and _has_plain_quotes(file) else '"'
         reader = csv.reader(text, delimiter=delimiter, quotechar=quote, strict=True)
-        for number in itertools.count(1):
-            try:
-                row = next(reader)
-            except StopIteration:
-                return
-            except csv.Error as error:
-                # After a stray quote, the boundaries of the following rows are unknown.
-                raise unreadable(
-                    file.name, f"is not CSV at row {number} ({error}); check its quotes"
-                ) from error
-            if not any(cell.strip() for cell in row):
-                continue
-            if len(row) == len(names):
-                yield f"row {number}", dict(zip(names, row, strict=True))
-            else:
-                yield f"row {number}", BadRecord(f"has {len(row)} of {len(names)} columns")
+        number = 0
+        try:
+            for number, row in enumerate(reader, 1):
+                if not any(cell.strip() for cell in row):
+                    continue
+                if len(row) == len(names):
+                    yield f"row {number}", dict(zip(names, row, strict=True))
+                else:
+                    yield f"row {number}", BadRecord(f"has {len(row)} of {len(names)} columns")
+        except csv.Error as error:
+            # After a stray quote, the boundaries of the following rows are unknown.
+            why = f"is not CSV at row {number + 1} ({error}); check its quotes"
+            raise unreadable(file.name, why) from error
 
 
 def _table_rows(file: DataFile, stream: IO[bytes], text_field: str) -> _Rows:

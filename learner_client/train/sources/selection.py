@@ -21,11 +21,10 @@ from decoupled_diloco.errors import Reason, UsageError
 from learner_client.errors import some_of
 from learner_client.train.sources import names
 from learner_client.train.sources.formats import BY_SUFFIX, SHARD_SUFFIXES, Format, format_of
-from learner_client.train.sources.manifests import Folder, card_of, listed_files
-from learner_client.train.sources.splits import EVALUATION, SPLITS, Split, split_of, splits_among
+from learner_client.train.sources.manifests import Folder, card_of, dead_files, listed_files
+from learner_client.train.sources.names import EVALUATION, SPLITS, Split, split_of, splits_among
 from learner_client.train.sources.streams import DataFile, IncompleteFileError, suffix_of
 from learner_client.train.sources.summary import describe_skipped
-from learner_client.train.sources.tables import dead_files
 from learner_client.train.sources.token_shards import index_name, is_index
 
 REQUESTS_AT_ONCE: Final = 16
@@ -155,7 +154,6 @@ class Selection:
                 f"{some_of([self._files[path].name for path in doubtful])} may or may not be "
                 "validation or test data; give the files one by one, or by a "
                 "pattern without quotes",
-                path=self._source,
             )
         if self._split is Split.TRAIN:
             for split, note in ((Split.VALIDATION, "; see --held-out-data"), (Split.TEST, "")):
@@ -170,7 +168,6 @@ class Selection:
                 Reason.DATA_EMPTY,
                 f"{self._source} has no {self._split} split; give --held-out-data the files to "
                 f"evaluate on{example}, or leave it out to hold out a part of the training data",
-                path=self._source,
             )
 
     def _find_formats(self) -> None:
@@ -190,7 +187,6 @@ class Selection:
                 raise UsageError(
                     Reason.CONFIG_CONFLICT,
                     f"{file.name} may be a copy of {first.name}; choose the files with a pattern",
-                    path=self._source,
                 )
 
     def _one_family(self, paths: list[str]) -> list[str]:
@@ -224,7 +220,6 @@ class Selection:
             Reason.CONFIG_CONFLICT,
             f"folder {self._source} holds {len(families)} kinds of files that could be the data, "
             f"or a copy of it; give --data one or more of: {'; '.join(choices[:_FAMILIES_SHOWN])}",
-            path=self._source,
         )
 
     def _family_of(self, path: str, indexed_series: set[str]) -> str:
@@ -263,5 +258,4 @@ class Selection:
             Reason.DATA_EMPTY,
             f"{problem}: {found or 'it is empty'}. {remedy}; convert other files, or give those to "
             "read by name or by a pattern",
-            path=self._source,
         )

@@ -15,6 +15,7 @@ import tempfile
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import PurePosixPath
 from typing import IO, Any, Final
 
@@ -91,6 +92,17 @@ class DataFile:
             filesystem, path = fsspec.core.url_to_fs(location)
         return cls(name, path, 0, filesystem)
 
+    @classmethod
+    def ask(cls, filesystem: Any, path: str, patience_s: float = PATIENCE_S) -> DataFile | None:  # noqa: ANN401
+        """Describes a remote file; None if the server denies it. An outage raises OSError."""
+        try:
+            info = retried(without_credentials(path), lambda: filesystem.info(path), patience_s)
+        except OSError as error:
+            if is_passing(error):
+                raise
+            return None
+        return cls.remote(filesystem, path, info)
+
     def sibling(self, name: str, patience_s: float = PATIENCE_S) -> DataFile | None:
         """Returns the file of this name in the same folder, if it exists and may be read."""
         own = self.path.partition("?")[0] if is_http(self.path) else self.path
@@ -98,13 +110,7 @@ class DataFile:
         if self.filesystem is None:
             return DataFile.local(path) if os.path.isfile(path) else None
         with read_errors(self.name):
-            try:
-                info = retried(self.name, lambda: self.filesystem.info(path), patience_s)
-            except OSError as error:
-                if is_passing(error):
-                    raise
-                return None
-        return DataFile.remote(self.filesystem, path, info)
+            return DataFile.ask(self.filesystem, path, patience_s)
 
     def read_range(self, start: int, size: int) -> bytes:
         """Returns stored bytes; fewer at the end of the file. Raises like `open`."""
@@ -132,18 +138,14 @@ class DataFile:
                 again = DataFile.at(location)
             except UsageError:
                 return None
-            if (again.path, again.filesystem.storage_options) != (
-                self.path,
-                self.filesystem.storage_options,
-            ):
+            options = self.filesystem.storage_options
+            if (again.path, again.filesystem.storage_options) != (self.path, options):
                 return None
         if is_http(self.path):
             with read_errors(self.name):
-                first = retried(
-                    self.name, lambda: self.filesystem.cat_file(self.path, 0, 1), PATIENCE_S
-                )
-            if len(first) != 1:
-                return None
+                read_one_byte = partial(self.filesystem.cat_file, self.path, 0, 1)
+                if len(retried(self.name, read_one_byte, PATIENCE_S)) != 1:
+                    return None
         return location if self.head().startswith(self.read_range(0, 16)) else None
 
     @property
@@ -179,15 +181,16 @@ class DataFile:
         """
         with ExitStack() as stack:
             with read_errors(self.name):
-                stored = stack.enter_context(self._open_stored(block_bytes))
+                is_local = self.filesystem is None
+                stored: Any = io.FileIO(self.path) if is_local else _Download(self, block_bytes)
+                stack.callback(stored.close)
             counted = _Reader(stored, lambda: read_errors(self.name), on_bytes)
             stream: IO[bytes] = io.BufferedReader(counted, _BUFFER_BYTES)
-            decompressed = _decompressor(stream)
-            if decompressed is not None:
+            if (decompressed := _decompressor(stream)) is not None:
                 stack.enter_context(decompressed)
                 checked = _Reader(decompressed, lambda: _decompression_errors(self.name), None)
                 stream = io.BufferedReader(checked, _BUFFER_BYTES)
-            if seekable and (decompressed is not None or self.filesystem is not None):
+            if seekable and (decompressed is not None or not is_local):
                 copy = stack.enter_context(tempfile.TemporaryFile())
                 shutil.copyfileobj(stream, copy)
                 copy.seek(0)
@@ -199,19 +202,14 @@ class DataFile:
         with self.open(block_bytes=_HEAD_BYTES) as stream:
             return stream.read(_HEAD_BYTES)
 
-    def _open_stored(self, block_bytes: int | None) -> Any:  # noqa: ANN401 - a file object of fsspec
-        if self.filesystem is None:
-            return open(self.path, "rb", buffering=0)
-        # Block size 0 streams one response, so the server need not support range requests.
-        return _Download(self, 0 if is_http(self.path) else block_bytes)
 
-
-class _Download(io.RawIOBase):
+class _Download:
     """Reads a remote file in order, and continues at the same byte after a passing failure."""
 
     def __init__(self, file: DataFile, block_size: int | None) -> None:
         self._file = file
-        self._block_size = block_size
+        # Block size 0 streams one response, so the server need not support range requests.
+        self._block_size = 0 if is_http(file.path) else block_size
         self._stream: Any = None
         self._position = 0
 
@@ -221,8 +219,11 @@ class _Download(io.RawIOBase):
         return content
 
     def close(self) -> None:
-        self._disconnect()
-        super().close()
+        """Disconnects. A further read connects again."""
+        stream, self._stream = self._stream, None
+        if stream is not None:
+            with suppress(Exception):  # The connection may be broken already.
+                stream.close()
 
     def _attempt(self, size: int) -> bytes:
         try:
@@ -230,7 +231,7 @@ class _Download(io.RawIOBase):
                 self._connect()
             content: bytes = self._stream.read(size)
         except Exception:
-            self._disconnect()
+            self.close()
             raise
         if size and not content and self._position < self._file.size:
             why = f"it ends after {self._position} of {self._file.size} bytes"
@@ -246,13 +247,6 @@ class _Download(io.RawIOBase):
                 left -= len(passed)
         elif self._position:
             self._stream.seek(self._position)
-
-    def _disconnect(self) -> None:
-        stream = self._stream
-        self._stream = None
-        if stream is not None:
-            with suppress(Exception):  # The connection may be broken already.
-                stream.close()
 
 
 def is_passing(error: BaseException | None) -> bool:
@@ -321,13 +315,11 @@ def read_errors(name: str) -> Iterator[None]:
                 Reason.UNAVAILABLE,
                 f"data source {name} cannot be reached: {without_credentials(why)}; check the "
                 "address and the server, and try again",
-                path=name,
             ) from error
         raise UsageError(
             Reason.DATA_MISSING,
             f"data source {name} cannot be read: {without_credentials(why)}; check the path and "
             "its permissions",
-            path=name,
         ) from error
 
 

@@ -7,10 +7,16 @@ from typing import Final
 
 from decoupled_diloco.errors import Reason, UsageError
 from learner_client.train.sources.token_shards import Ids
-from learner_client.train.tokens.index import DIGESTS_FILE, ShardIndex, gather
+from learner_client.train.tokens.index import (
+    DIGESTS_FILE,
+    DTYPES,
+    Concatenation,
+    ShardIndex,
+    TokenShard,
+    gather,
+)
 from learner_client.train.tokens.parts import Part
 from learner_client.train.tokens.plan import Plan
-from learner_client.train.tokens.shards import DTYPES, Concatenation, TokenShard
 
 TRAIN_FILE: Final = "train.bin"
 HELD_OUT_FILE: Final = "held_out.bin"

@@ -17,8 +17,7 @@ import numpy as np
 
 from decoupled_diloco.threads import Thread
 from learner_client.train.sources.token_shards import BLOCK_TOKENS, Ids
-from learner_client.train.tokens.index import ShardIndex
-from learner_client.train.tokens.shards import Concatenation
+from learner_client.train.tokens.index import Concatenation, ShardIndex
 
 logger = logging.getLogger(__name__)
 

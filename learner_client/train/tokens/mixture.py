@@ -6,6 +6,7 @@ begins its next epoch when it is used up. Stored runs depend on the order, so it
 """
 
 import functools
+from dataclasses import dataclass
 from typing import Final
 
 from decoupled_diloco.errors import Reason, UsageError
@@ -24,45 +25,43 @@ _MIN_GROUP_CHUNKS: Final = 2
 _permutation = functools.lru_cache(1024)(Permutation)
 
 
+@dataclass(frozen=True, eq=False)
 class _Source:
     """The endless order of one source's windows, for a learner that has a part of each epoch."""
 
-    def __init__(
-        self, windows: range, own: range, chunk: int, share: float, key: tuple[int, int]
-    ) -> None:
-        self._windows = windows
-        self._own = own
-        self._chunk = chunk
-        self._group = chunk * max(round(share * _GROUP_CHUNKS), _MIN_GROUP_CHUNKS)
-        self._key = key
+    windows: range
+    own: range
+    chunk: int
+    group: int
+    key: tuple[int, int]
 
     def group_at(self, count: int) -> tuple[int, int]:
         """Returns the epoch of the sample with this count, and the first slot of its group."""
-        epoch, at = divmod(count, len(self._own))
-        return epoch, self._own[at] // self._group * self._group
+        epoch, at = divmod(count, len(self.own))
+        return epoch, self.own[at] // self.group * self.group
 
     def group_after(self, epoch: int, first: int) -> tuple[int, int]:
-        if first + self._group < self._own.stop:
-            return epoch, first + self._group
-        return self.group_at((epoch + 1) * len(self._own))
+        if first + self.group < self.own.stop:
+            return epoch, first + self.group
+        return self.group_at((epoch + 1) * len(self.own))
 
     def window_at(self, count: int) -> int:
         epoch, first = self.group_at(count)
-        size = min(self._group, len(self._windows) - first)
-        within = self._own[count % len(self._own)] - first
-        slot = first + _permutation(size, *self._key, epoch, first)[within]
-        return self._chunk_at(epoch, slot)[slot % self._chunk]
+        size = min(self.group, len(self.windows) - first)
+        within = self.own[count % len(self.own)] - first
+        slot = first + _permutation(size, *self.key, epoch, first)[within]
+        return self._chunk_at(epoch, slot)[slot % self.chunk]
 
     def chunks_of(self, epoch: int, first: int) -> list[range]:
-        stop = min(first + self._group, len(self._windows))
-        return [self._chunk_at(epoch, slot) for slot in range(first, stop, self._chunk)]
+        stop = min(first + self.group, len(self.windows))
+        return [self._chunk_at(epoch, slot) for slot in range(first, stop, self.chunk)]
 
     def _chunk_at(self, epoch: int, slot: int) -> range:
-        number = slot // self._chunk
-        num_full = len(self._windows) // self._chunk
+        number = slot // self.chunk
+        num_full = len(self.windows) // self.chunk
         if number < num_full:  # A shorter last chunk keeps its slot.
-            number = _permutation(num_full, *self._key, epoch)[number]
-        return self._windows[number * self._chunk : (number + 1) * self._chunk]
+            number = _permutation(num_full, *self.key, epoch)[number]
+        return self.windows[number * self.chunk : (number + 1) * self.chunk]
 
 
 def windows_by_source(index: ShardIndex, sequence_length: int, at_least: int = 1) -> list[range]:
@@ -70,9 +69,8 @@ def windows_by_source(index: ShardIndex, sequence_length: int, at_least: int = 1
     result = []
     stop = 0
     for number in range(len(index.shares)):
-        size = sum(x.num_trained for x in index.shards if x.source == number)
         start = stop
-        stop = stop + size
+        stop += sum(x.num_trained for x in index.shards if x.source == number)
         windows = range(-(-start // sequence_length), (stop - 1) // sequence_length)
         if (count := len(windows)) < at_least:
             raise UsageError(
@@ -87,32 +85,27 @@ def windows_by_source(index: ShardIndex, sequence_length: int, at_least: int = 1
 class Mixture:
     """Maps the running number of a sample to its window, and has the cache read ahead.
 
-    Every source's epoch has ``num_shards`` parts, of which this learner reads ``shard``.
+    A window has ``length`` tokens. Every source's epoch has ``num_shards`` parts, of which this
+    learner reads ``shard``.
 
     Raises:
         UsageError: DATA_EMPTY if a source has fewer windows than there are shards.
     """
 
     def __init__(
-        self,
-        tokens: CachedTokens,
-        *,
-        sequence_length: int,
-        seed: int,
-        shard: int = 0,
-        num_shards: int = 1,
+        self, tokens: CachedTokens, length: int, seed: int, shard: int = 0, num_shards: int = 1
     ) -> None:
         self._tokens = tokens
-        self._length = sequence_length
+        self._length = length
         self._sources: list[_Source] = []
         self._groups: dict[_Source, tuple[int, int]] = {}
-        chunk = max(_CHUNK_TOKENS // sequence_length, 1)
-        by_source = windows_by_source(tokens.index, sequence_length, num_shards)
+        chunk = max(_CHUNK_TOKENS // length, 1)
+        by_source = windows_by_source(tokens.index, length, num_shards)
         for number, windows in enumerate(by_source):
             count = len(windows)
-            share = tokens.index.shares[number]
+            num_chunks = max(round(tokens.index.shares[number] * _GROUP_CHUNKS), _MIN_GROUP_CHUNKS)
             own = range(count * shard // num_shards, count * (shard + 1) // num_shards)
-            self._sources.append(_Source(windows, own, chunk, share, (seed, number)))
+            self._sources.append(_Source(windows, own, chunk, chunk * num_chunks, (seed, number)))
         self._quotas = [max(round(share * TURNS), 1) for share in tokens.index.shares]
         self._turns = sorted(
             ((turn + 0.5) / quota, number, turn)

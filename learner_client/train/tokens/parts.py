@@ -18,7 +18,7 @@ from learner_client.train.sources.reading import Reading, TokenReader
 from learner_client.train.sources.streams import OnBytes
 from learner_client.train.sources.summary import Summary
 from learner_client.train.sources.token_shards import BLOCK_TOKENS, Ids
-from learner_client.train.tokens.shards import DTYPES, TokenShard, digest_of, dtype_for
+from learner_client.train.tokens.index import DTYPES, TokenShard, digest_of, dtype_for
 
 PART_BYTES: Final = 1 << 25
 """Stored bytes of small files that are read together. The hash of an index depends on it."""

@@ -12,7 +12,7 @@ from decoupled_diloco.text import without_credentials
 from learner_client.errors import some_of
 from learner_client.train.settings import MAX_BAD_FRACTION
 from learner_client.train.sources.listing import ListedFile, list_sources
-from learner_client.train.sources.splits import EVALUATION, Split, split_of
+from learner_client.train.sources.names import EVALUATION, Split, split_of
 from learner_client.train.sources.summary import Summary
 from learner_client.train.sources.token_shards import AUTO, TOKEN_DTYPES
 from learner_client.train.tokens.mixture import TURNS

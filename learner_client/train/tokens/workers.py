@@ -30,7 +30,6 @@ from learner_client.train.tokens.worker_process import WorkerProcess
 OnProgress = Callable[[int, int], None]
 """Receives the stored bytes that were read so far, and the size of all files."""
 
-_Run = Callable[[Task, OnBytes], None]
 
 _PROGRESS_EVERY_S: Final = 0.2
 _MAX_PIECES_AT_ONCE: Final = 8
@@ -70,23 +69,35 @@ def run_tasks(
     reading = dataclasses.replace(reading, pieces_at_once=pieces_at_once)
     waiting = deque([*pending.items(), *[None] * num_workers])  # Each None ends one worker.
 
-    def report() -> None:
-        on_progress(sum(done), total)
-
     def count(number: int, num_bytes: int) -> None:
         done[number] = min(done[number] + num_bytes, tasks[number].size)
         if num_workers == 1:
-            report()
+            on_progress(sum(done), total)
 
-    def feed(run: _Run) -> None:
+    def feed(run: Callable[[Task, OnBytes], None]) -> None:
         for number, task in iter(waiting.popleft, None):
             run(task, partial(count, number))
             count(number, task.size)  # The unused columns of a table are never read.
 
-    if num_workers > 1:
-        _feed_workers(feed, reading, folder, num_workers, report)
-    else:
+    if num_workers == 1:
         feed(lambda task, on_bytes: run_task(task, reading, folder, on_bytes))
+    else:
+        if isinstance(reading.tokenizer, HFTokenizer):
+            with storage_errors(folder, "writing"):
+                reading.tokenizer.save(folder)
+        start = partial(WorkerProcess, reading, folder, math.ceil(cores / num_workers))
+        # The workers are killed first, which ends the threads, and only then are the pipes closed.
+        with ExitStack() as pipes, ThreadPoolExecutor(num_workers) as threads, ExitStack() as kills:
+            running = set()
+            for _ in range(num_workers):
+                worker = pipes.enter_context(closing(start()))
+                kills.callback(worker.kill)
+                running.add(threads.submit(feed, worker.run))
+            while running:
+                finished, running = wait(running, _PROGRESS_EVERY_S, FIRST_EXCEPTION)
+                for future in finished:
+                    future.result()
+                on_progress(sum(done), total)
     results = [part for x in tasks if (part := finished_part(x, reading, folder))]
     if len(results) < len(tasks):
         raise DilocoError(Reason.STORAGE_FAILED, f"files vanished from {folder}; prepare again")
@@ -95,29 +106,3 @@ def run_tasks(
 
 def _is_large(tasks: Iterable[Task]) -> bool:
     return sum(x.size for x in tasks) >= parts.PART_BYTES
-
-
-def _feed_workers(
-    feed: Callable[[_Run], None],
-    reading: Reading,
-    folder: Path,
-    num_workers: int,
-    report: Callable[[], None],
-) -> None:
-    if isinstance(reading.tokenizer, HFTokenizer):
-        with storage_errors(folder, "writing"):
-            reading.tokenizer.save(folder)
-
-    num_threads = math.ceil(usable_cores() / num_workers)
-    # The workers are killed first, which ends the threads, and only then are the pipes closed.
-    with ExitStack() as pipes, ThreadPoolExecutor(num_workers) as threads, ExitStack() as kills:
-        running = set()
-        for _ in range(num_workers):
-            worker = pipes.enter_context(closing(WorkerProcess(reading, folder, num_threads)))
-            kills.callback(worker.kill)
-            running.add(threads.submit(feed, worker.run))
-        while running:
-            finished, running = wait(running, _PROGRESS_EVERY_S, FIRST_EXCEPTION)
-            for future in finished:
-                future.result()
-            report()

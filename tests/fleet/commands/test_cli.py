@@ -134,7 +134,7 @@ def test_missing_device_or_port_is_reported_before_the_corpus_is_written(
     device: str, reason: str, somewhere: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Writing a corpus takes seconds."""
-    monkeypatch.setattr("learner_client.train.image_corpus.write_corpus_for", None)
+    monkeypatch.setattr("learner_client.train.prepared.write_corpus_for", None)
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = str(server.getsockname()[1])
         result = diloco("run", "--device", device, "--port", port)
