@@ -8,7 +8,9 @@ process joined under the same learner id) and permanent rejections, such as LAYO
 the run at the address was replaced. Transient errors are logged and counted instead.
 """
 
+import importlib
 from collections.abc import Sequence
+from typing import Any
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 
@@ -19,3 +21,12 @@ def some_of(names: Sequence[str]) -> str:
     """Joins the first three names for a message and counts the rest."""
     shown = ", ".join(names[:3])
     return shown if len(names) <= 3 else f"{shown} and {len(names) - 3} more"
+
+
+def import_extra(name: str, needed_by: str, alternative: str = "") -> Any:  # noqa: ANN401
+    """Imports an optional package. Raises UsageError (CONFIG_INVALID) if it is not installed."""
+    try:
+        return importlib.import_module(name)
+    except ImportError as error:
+        why = f"{needed_by} needs the Python package {name}: pip install {name}{alternative}"
+        raise UsageError(Reason.CONFIG_INVALID, why) from error

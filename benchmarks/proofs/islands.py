@@ -22,6 +22,7 @@ from benchmarks.harness.polling import wait_for
 from benchmarks.harness.process import SYNCHRONIZER, Process
 from decoupled_diloco.errors import EXIT_TERMINATED
 from diloco_fleet.local.plan import free_ports
+from diloco_fleet.report.evidence import Evidence
 from diloco_fleet.report.figures import compute_report
 from diloco_fleet.report.records import read_metrics
 
@@ -139,7 +140,7 @@ def finish(folder: Path, jobs: list[Job], global_steps: int) -> None:
     require(ends == [(global_steps, ends[0][1])] * 4, "all four ranks end with the same bits")
     rounds = rounds_in(folder)
     require([x["global_step"] - 1 for x in rounds] == list(range(global_steps)), "no round is lost")
-    report = compute_report(read_metrics(folder), run_id="run", num_learners=2, settings={})
+    report = compute_report(Evidence(read_metrics(folder), num_learners=2, run_id="run"))
     before = rounds[0]["loss"]
     after = statistics.mean(x["loss"] for x in rounds[-20:])
     print(

@@ -35,6 +35,7 @@ from decoupled_diloco.storage.store_format import CURVES_FILE
 from decoupled_diloco.telemetry.records import Evaluation
 from decoupled_diloco.values.curves import Curve
 from diloco_fleet.local.supervisor import Phase
+from diloco_fleet.report.evidence import Evidence
 from diloco_fleet.report.figures import Report, compute_report
 from diloco_fleet.report.records import read_metrics
 from diloco_fleet.report.text import markdown_table
@@ -123,7 +124,7 @@ class Fleet:
     def report(self) -> Report:
         """Returns the figures of `diloco report`."""
         metrics = read_metrics(self.files.metrics)
-        return compute_report(metrics, run_id=self.name, num_learners=3, settings={})
+        return compute_report(Evidence(metrics, num_learners=3, run_id=self.name))
 
     def audit_sources(self) -> dict[str, Audit]:
         """Audits each source, once the fleet has stopped."""

@@ -40,21 +40,18 @@ def synchronizers_of(project: str) -> dict[str, str]:
     """Returns the containers of a project's running synchronizers, by their published address."""
     labels = (f"com.docker.compose.project={project}", "org.decoupled-diloco.role=synchronizer")
     filters = [f"--filter=label={label}" for label in labels]
-    listed = _docker("ps", *filters, "--format={{.ID}} {{.Ports}}") if project else ""
+    listed = project and output_of("docker", "ps", *filters, "--format={{.ID}} {{.Ports}}")
     return dict(sorted((f"127.0.0.1:{port}", x) for x, port in _PUBLISHED.findall(listed)))
 
 
 def copy_operator(container: str, folder: Path) -> None:
     """Copies the operator's TLS files out of a synchronizer's container, if it has them."""
-    _docker("cp", f"{container}:{_OPERATOR}/.", str(folder))
+    output_of("docker", "cp", f"{container}:{_OPERATOR}/.", str(folder))
 
 
-def _docker(*arguments: str) -> str:
-    """Returns the output of a command; empty if Docker is missing or refuses."""
+def output_of(*command: str) -> str:
+    """Returns the output of a command; empty if the program is missing or refuses."""
     try:
-        done = subprocess.run(
-            ["docker", *arguments], capture_output=True, text=True, check=True, timeout=_CALL_S
-        )
+        return subprocess.check_output(command, stderr=subprocess.PIPE, text=True, timeout=_CALL_S)
     except OSError, subprocess.SubprocessError:
         return ""
-    return done.stdout

@@ -48,7 +48,7 @@ def open_operator(flags: Mapping[str, Any]) -> Iterator[OperatorClient]:
         yield client
 
 
-class OperatorClient:
+class OperatorClient(Link):
     """Client of the leader among comma-separated addresses. Use as a context manager.
 
     It does not follow a failover, because a new leader would not know the earlier requests.
@@ -61,14 +61,17 @@ class OperatorClient:
     """
 
     def __init__(self, address: str, security: Security = PLAINTEXT) -> None:
-        self._link = Link(_leader_of(address, security), security, "operator")
-        self.stub = self._link.stub
-
-    def __enter__(self) -> OperatorClient:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self._link.channel.close()
+        if "," in address:
+            with closing(StatusClient(address, security)) as client:
+                leading = find_leader(client.look())
+            if leading is None:
+                raise DilocoError(
+                    Reason.UNAVAILABLE,
+                    f"no synchronizer of {address} leads now; try again once one does: see "
+                    "`diloco status`",
+                )
+            address = leading.address
+        super().__init__(address, security, "operator")
 
     def status(self) -> admin_pb2.GetStatusResponse:
         """Returns the status."""
@@ -96,13 +99,14 @@ class OperatorClient:
         except grpc.RpcError as error:
             # A channel's errors are also grpc.Call objects, which the type stubs omit.
             if cast("grpc.Call", error).code() is grpc.StatusCode.DEADLINE_EXCEEDED:
-                raise _NotYetError(self._link.address, deadline_s) from error
-            failure = self._link.explain(error)
+                why = f"the synchronizer at {self.address} does not answer within {deadline_s:g} s"
+                raise _NotYetError(Reason.UNAVAILABLE, f"{why}; try again") from error
+            failure = self.explain(error)
             if failure.reason in _NO_SUCH:
                 raise _NoSuchError(failure.reason, failure.message) from error
             if "status" not in failure.details or failure.reason in REFUSALS:
                 raise failure from error
-            raise unavailable([str(self._link.address)], failure) from error
+            raise unavailable([str(self.address)], failure) from error
 
 
 @dataclass
@@ -177,20 +181,6 @@ class CommandWait:
             self.show("; ".join(map(wait_text, self._waits)))
 
 
-def _leader_of(address: str, security: Security) -> str:
-    """Returns the only address given, or else the leader's. Raises as `OperatorClient`."""
-    if "," not in address:
-        return address
-    with closing(StatusClient(address, security)) as client:
-        leading = find_leader(client.look())
-    if leading is None:
-        raise DilocoError(
-            Reason.UNAVAILABLE,
-            f"no synchronizer of {address} leads now; try again once one does: see `diloco status`",
-        )
-    return leading.address
-
-
 class _NoSuchError(UsageError):
     """The operator named an unknown learner or fragment, so a retry cannot help."""
 
@@ -201,12 +191,6 @@ class _NoSuchError(UsageError):
 
 class _NotYetError(DilocoError):
     """An RPC to the synchronizer exceeded its deadline."""
-
-    def __init__(self, address: object, deadline_s: float) -> None:
-        super().__init__(
-            Reason.UNAVAILABLE,
-            f"the synchronizer at {address} does not answer within {deadline_s:g} s; try again",
-        )
 
 
 def wait_for_snapshot(

@@ -6,7 +6,7 @@ import time
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from typing import Final
+from typing import Final, Self
 
 import grpc
 
@@ -82,9 +82,8 @@ def find_leader(seen: Sequence[Seen]) -> Seen | None:
 
 def newest(seen: Sequence[Seen]) -> admin_pb2.GetStatusResponse | None:
     """Returns the leader's status, else the one with the highest term, else None."""
-    answered = [sighting for sighting in seen if sighting.status is not None]
-    best = find_leader(seen) or max(answered, key=lambda sighting: sighting.term, default=None)
-    return best.status if best is not None else None
+    answers = (x.status for x in seen if x.status is not None)
+    return max(answers, key=lambda x: (x.role == LEADING, x.claim.term), default=None)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -111,7 +110,7 @@ class Snapshot:
 
 
 class Link:
-    """The admin service of one synchronizer."""
+    """The admin service of one synchronizer. As a context manager, it closes its channel."""
 
     def __init__(self, address: str, security: Security, purpose: str = "status") -> None:
         self.address = check_target(address, security)
@@ -119,6 +118,12 @@ class Link:
         self._security = security
         self._purpose = purpose
         self._open()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.channel.close()
 
     def _open(self) -> None:
         self._credentials = self._security.channel_credentials()

@@ -2,8 +2,15 @@
 
 import os
 import re
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import (
+    AbstractContextManager,
+    ExitStack,
+    closing,
+    contextmanager,
+    nullcontext,
+    suppress,
+)
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -23,8 +30,16 @@ from decoupled_diloco.security.credentials import PLAINTEXT, Security
 from decoupled_diloco.security.settings import SecuritySettings
 from decoupled_diloco.values.urls import Url, is_url
 from diloco_fleet.admin import compose
-from diloco_fleet.admin.kubernetes.cluster import NAMESPACE
-from diloco_fleet.admin.kubernetes.hub import copy_operator, forward_synchronizers, known_contexts
+from diloco_fleet.admin.kubernetes.cluster import (
+    FLEET,
+    NAMESPACE,
+    ROLE,
+    Cluster,
+    grpc_port,
+    name_of,
+    open_cluster,
+)
+from diloco_fleet.admin.kubernetes.kubectl import Forward
 from diloco_fleet.admin.status import StatusClient
 from diloco_fleet.run_files import (
     RUNS_FOLDER,
@@ -41,6 +56,9 @@ security_options = click_options(SecuritySettings)
 """Adds ``--tls-cert`` and the other `SecuritySettings` options to a command."""
 
 _SECURITY_NAMES: Final = tuple(setting.name for setting in settings_of(SecuritySettings))
+
+_RIGHTS: Final = ("list pods", "get pods", "create pods/portforward")
+_OPERATOR: Final = "operator-tls"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -153,7 +171,8 @@ def _place_of(run: str, namespace: str) -> Place:
     if ":" in run and "/" not in run:
         return spellings.addresses(run)
     # Only the kubeconfig is read, so a mistyped name contacts no cluster.
-    if set(contexts := tuple(run.split(","))) <= known_contexts():
+    known = compose.output_of("kubectl", "config", "get-contexts", "--output=name").splitlines()
+    if set(contexts := tuple(run.split(","))) <= set(known):
         return Clusters(contexts, namespace)
     if "/" in run:  # The command says what it expects there.
         return Path(run)
@@ -188,7 +207,7 @@ def open_target(flags: Mapping[str, Any], place: Place | None = None) -> Iterato
     """Yields the running fleet at a place, by default that of `find_place`.
 
     Raises:
-        UsageError: as `find_place`, `security_of` and `forward_synchronizers`.
+        UsageError: as `find_place`, `security_of` and `_open_in_clusters`.
         DilocoError: UNAVAILABLE for a run directory whose fleet has ended.
     """
     match place or find_place(flags):
@@ -266,10 +285,39 @@ def _secure(address: str, given: Security) -> AbstractContextManager[Security]:
 
 @contextmanager
 def _open_in_clusters(clusters: Clusters, security: Security) -> Iterator[Target]:
-    """Forwards ports to the synchronizers. Errors in the block get the names of their pods."""
+    """Forwards a port to each synchronizer. Errors in the block get the names of their pods.
+
+    A cluster that fails is left out if another one has a synchronizer, which may be the leader.
+
+    Raises:
+        UsageError: ENGINE_UNAVAILABLE or PERMISSION_DENIED from a cluster, or else RUN_NOT_FOUND.
+    """
     warn = partial(click.echo, err=True)
+    forwards: dict[Forward, str] = {}
+    hubs = []
+    failures = []
     with ExitStack() as stack:
-        pods, hubs = forward_synchronizers(stack, clusters.namespace, clusters.contexts, warn)
+        for context in dict.fromkeys(clusters.contexts) or [""]:
+            try:
+                cluster = stack.enter_context(closing(open_cluster(clusters.namespace, context)))
+                ports = _synchronizer_ports(cluster)
+            except DilocoError as error:
+                failures.append(error)
+                continue
+            hubs += [cluster] if ports else []
+            for pod, port in ports.items():
+                forwards[stack.enter_context(Forward(cluster, pod, port))] = pod
+        if not forwards:
+            raise failures[0] if failures else _no_synchronizer(clusters)
+        # A refused port forward would look like a synchronizer that does not answer.
+        refusals = [
+            f"{pod} cannot be reached: {why}" for x, pod in forwards.items() if (why := x.wait())
+        ]
+        if len(refusals) == len(forwards):
+            raise UsageError(Reason.ENGINE_UNAVAILABLE, refusals[0])
+        for text in (*(f"a cluster is left out: {x.message}" for x in failures), *refusals):
+            warn(text)
+        pods = {forward.address: pod for forward, pod in forwards.items()}
         security = stack.enter_context(or_operator(security, partial(copy_operator, hubs, warn)))
         target = Target(address=",".join(pods), security=security, pods=pods)
         try:
@@ -278,3 +326,34 @@ def _open_in_clusters(clusters: Clusters, security: Security) -> Iterator[Target
             error.message = target.named(error.message)
             error.args = tuple(map(target.named, error.args))
             raise
+
+
+def _no_synchronizer(clusters: Clusters) -> UsageError:
+    names = " or ".join(clusters.contexts)
+    where = f"context {names}" if names else "the current context"
+    return UsageError(
+        Reason.RUN_NOT_FOUND,
+        f"namespace {clusters.namespace} of {where} has no synchronizer; give the hub's --context "
+        "and the fleet's --namespace",
+    )
+
+
+def copy_operator(clusters: Iterable[Cluster], warn: Callable[[str], None], folder: Path) -> None:
+    """Writes the operator's TLS files from the first cluster whose release has them."""
+    for cluster in clusters:
+        try:
+            files = cluster.secret(_OPERATOR)
+        except DilocoError as error:
+            warn(f"{error.message}; if the fleet uses TLS, give --tls-cert, --tls-key and --tls-ca")
+            continue
+        if "tls.key" in files:
+            for name in files.keys() & {"tls.crt", "tls.key", "ca.crt"}:
+                (folder / name).write_bytes(files[name])
+            return
+
+
+def _synchronizer_ports(cluster: Cluster) -> dict[str, int]:
+    if why := cluster.refusal(_RIGHTS, "ask for it, or give the synchronizers' --address"):
+        raise UsageError(Reason.PERMISSION_DENIED, why)
+    pods = cluster.pods(f"{FLEET},{ROLE}=synchronizer")
+    return {name_of(pod): grpc_port(pod) for pod in pods}

@@ -12,6 +12,7 @@ from diloco_fleet.chaos.conductor import Conductor, Phase
 from diloco_fleet.chaos.record import Record
 from diloco_fleet.chaos.scenario import Hypothesis
 from diloco_fleet.chaos.targets import is_learner
+from diloco_fleet.report.evidence import Evidence
 from diloco_fleet.report.figures import Report, compute_report
 from diloco_fleet.report.lineage import final_rounds, leaderships
 from diloco_fleet.report.records import RunMetrics
@@ -123,7 +124,7 @@ def describe_spikes(metrics: RunMetrics, records: Sequence[Record], begin: float
 
 
 def _report(metrics: RunMetrics, num_learners: int) -> Report:
-    return compute_report(metrics, run_id="", num_learners=num_learners, settings={})
+    return compute_report(Evidence(metrics, num_learners=num_learners))
 
 
 def _within(metrics: RunMetrics, begin: float, end: float) -> RunMetrics:

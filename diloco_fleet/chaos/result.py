@@ -11,8 +11,7 @@ from decoupled_diloco.text import printable
 from diloco_fleet.chaos.judge import Check, Figures, Verdict
 from diloco_fleet.chaos.record import Record
 from diloco_fleet.chaos.scenario import Scenario
-from diloco_fleet.report.markdown import escaped
-from diloco_fleet.report.text import markdown_table
+from diloco_fleet.report.text import escaped, markdown_table
 
 RESULT_NAME: Final = "chaos"
 """Base name of the result files."""

@@ -19,8 +19,7 @@ from decoupled_diloco.files import storage_errors
 from decoupled_diloco.security.credentials import Security
 from diloco_fleet.admin import compose
 from diloco_fleet.admin.kubernetes.cluster import NAMESPACE, Cluster, open_cluster
-from diloco_fleet.admin.kubernetes.hub import copy_operator
-from diloco_fleet.admin.target import or_operator, security_of, security_options
+from diloco_fleet.admin.target import copy_operator, or_operator, security_of, security_options
 from diloco_fleet.chaos.injector import Injector, refuse_impossible
 from diloco_fleet.chaos.result import RESULT_NAME, summary_lines, write_result
 from diloco_fleet.chaos.runner import Runtime, lock_fleet, run_scenario

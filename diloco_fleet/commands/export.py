@@ -3,8 +3,7 @@
 import logging
 import re
 import tempfile
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -148,7 +147,11 @@ def command(
         from learner_client.published.sources import open_published
 
     scratch = out if isinstance(out, Path) else Path(tempfile.gettempdir())
-    with _showing_progress(), ExitStack() as stack:
+    downloads = logging.getLogger("learner_client.sync.observer")  # It logs their progress.
+    downloads.setLevel(logging.INFO)
+    with ExitStack() as stack:
+        downloads.addHandler(handler := logging.StreamHandler())
+        stack.callback(downloads.removeHandler, handler)
         if isinstance(place, Path | Url):
             opening = open_published(place if isinstance(place, Path) else str(place))
         else:
@@ -164,16 +167,3 @@ def command(
             other_files=_describe_shipped_model(place) if isinstance(place, Path) else None,
         )
     _report(model, export, out)
-
-
-@contextmanager
-def _showing_progress() -> Iterator[None]:
-    """Prints the log of a long download."""
-    logger = logging.getLogger("learner_client.sync.observer")
-    handler = logging.StreamHandler()
-    logger.setLevel(logging.INFO)
-    logger.addHandler(handler)
-    try:
-        yield
-    finally:
-        logger.removeHandler(handler)

@@ -5,6 +5,7 @@ import json
 import os
 import re
 import shlex
+from collections.abc import Iterable
 from pathlib import Path
 from string import Template
 from typing import Final
@@ -18,7 +19,6 @@ from decoupled_diloco.config.spellings import TOKENS
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.files import storage_errors, write_file
 from decoupled_diloco.settings import RunSettings
-from diloco_fleet.admin.image_files import choose_files
 
 _PACKAGE: Final = Path(__file__).parents[1]
 _FIRST_COMPOSE_FILE: Final = "compose.project.yaml"
@@ -39,6 +39,24 @@ _NEXT_STEPS: Final = Template("""Start the run with:
 The last two need the base image: make -C $quoted_clone images""")
 _LEARNERS_PER_CLUSTER: Final = 2
 _IMAGE: Final = re.compile(r"\w[\w./:@-]*\w", re.ASCII)
+
+_CODE: Final = frozenset({".py", ".sh", ".c", ".cc", ".cpp", ".cu", ".cuh", ".h", ".jinja"})
+_SETTINGS: Final = frozenset({".yaml", ".yml", ".toml", ".json"})
+_PACKAGING: Final = re.compile(r"requirements[\w.-]*\.txt|pyproject\.toml")
+_CONFIGURATION: Final = re.compile(r"conf(ig(uration)?)?s?")
+_ENVIRONMENTS: Final = frozenset({"pyvenv.cfg", "conda-meta"})
+_SPECIAL: Final = re.compile(r"[*?\[\\]")
+_SECRET: Final = re.compile(
+    rb"""PRIVATE\ KEY-----
+    | (?: secret | passw(?:or)?d | (?:api|access|client|private|secret|wandb)[_-]?key(?:-data)?
+        | (?:(?:access|api|auth|hf|hub|refresh)[_-]?|(?<![\w-]))token )
+      (?: "\s*[:=]\s*" | '?[ \t]*[:=][ \t]*["']? ) (?!null|none|true|false) [\w/+]""",
+    re.IGNORECASE | re.VERBOSE,
+)
+"""A key, or a setting that is named like a secret and has a literal value.
+
+After a name in double quotes, only a string counts, because a vocabulary maps words to numbers.
+"""
 
 
 @click.command()
@@ -83,7 +101,7 @@ def command(
     and clusters.yaml into the working directory, and keeps those that exist. ARGUMENTS are passed
     to SCRIPT.
     """
-    clone = _short_path(_checked(clone or _installed_from()))
+    clone = _path_to(clone or _installed_from())
     words = (_in_project(script), *arguments)
     budget = "" if total_tokens is None else _budget(total_tokens)
     name = re.sub(r"[^a-z0-9]+", "-", Path.cwd().name.lower()).strip("-") or "train"
@@ -94,7 +112,7 @@ def command(
         )
     pushed = f"docker build --push --tag {image} . && diloco up"
     with storage_errors(Path.cwd(), "reading"):
-        image_files = choose_files(words)
+        image_files, left_out = _choose_image_files(words)
     fields = {
         "name": name,
         "image": image or f"{name}:dev",
@@ -111,11 +129,10 @@ def command(
         # Compose would take a source without a leading dot or slash for the name of a volume.
         "compose_clone": _for_compose(os.path.join(".", clone)),
         **_commands(words, nproc_per_node),
-        "image_files": image_files.lines,
+        "image_files": image_files,
     }
     written = {file: _write(Path(file), fields) for file in _FILES}
-    left_out = image_files.left_out if written[".dockerignore"] else {}
-    for path, why in sorted(left_out.items()):
+    for path, why in sorted(left_out.items()) if written[".dockerignore"] else ():
         click.echo(f".dockerignore keeps {shlex.quote(str(path))} out of the image, because {why}")
     summary = _ALL_WRITTEN if all(written.values()) else _SOME_KEPT
     click.echo(f"\n{summary.substitute(fields)}\n{_NEXT_STEPS.substitute(fields)}")
@@ -199,17 +216,60 @@ def _installed_from() -> Path:
     return Path(unquote(url.path)) if url.scheme == "file" else _PACKAGE.parent
 
 
-def _checked(clone: Path) -> Path:
+def _path_to(clone: Path) -> Path:
+    """Returns a relative path to a clone that is nearby, so that both can be moved together."""
     if not presence.is_file(clone / _COMPOSE_FILE):
         raise UsageError(
             Reason.CONFIG_INVALID,
             f"{clone} is not a clone of this project, which has the Compose files and the chart; "
             "clone the repository, and name its folder with --clone",
         )
-    return clone.resolve()
+    relative = Path(os.path.relpath(clone.resolve()))
+    return relative if relative.parts.count("..") <= 1 else clone.resolve()
 
 
-def _short_path(clone: Path) -> Path:
-    """Returns a relative path to a clone that is nearby, so that both can be moved together."""
-    relative = Path(os.path.relpath(clone))
-    return relative if relative.parts.count("..") <= 1 else clone
+def _choose_image_files(words: Iterable[str]) -> tuple[str, dict[Path, str]]:
+    """Lets the working directory's code and settings into the image.
+
+    YAML and JSON count only if their name or folder says that they are configuration, or if they
+    are among the command's ``words``. Each is searched for secrets and listed by its name, so that
+    no later file gets in unread. Each folder of code gets its own lines, because Docker's classic
+    builder does not look for ``**`` within an excluded folder.
+
+    Returns:
+        The lines of a .dockerignore, and why it keeps out files that the script may expect.
+
+    Raises:
+        OSError: a file of settings cannot be read.
+    """
+    named = {Path(os.path.normpath(x.rpartition("=")[2])) for x in words}
+    lines = set()
+    left_out = {}
+    for folder, folders, names in os.walk("."):
+        if not _ENVIRONMENTS.isdisjoint((*folders, *names)) and folder != ".":
+            folders.clear()
+            continue
+        folders[:] = [x for x in folders if not x.startswith(".") and x.isprintable()]
+        is_configuration = any(map(_CONFIGURATION.fullmatch, Path(folder).parts))
+        for path in (Path(folder, x) for x in names if x.isprintable()):
+            is_wanted = is_configuration or path in named or _CONFIGURATION.fullmatch(path.stem)
+            is_settings = path.suffix in _SETTINGS and is_wanted and presence.is_file(path)
+            if path.suffix in _CODE:
+                lines.add(f"!{Path(_escaped(path.parent), f'*{path.suffix}')}")
+            elif is_settings and _holds_secret(path):
+                left_out[path] = "it seems to hold a secret; pass that in a variable or a mount"
+            elif is_settings or _PACKAGING.fullmatch(path.name):
+                lines.add(f"!{_escaped(path)}")
+            elif path in named:
+                left_out[path] = "it is neither code nor settings; mount it, or list it there"
+    return "\n".join(sorted(lines)), left_out
+
+
+def _holds_secret(path: Path) -> bool:
+    """Drops zero bytes before the search, so that it also works on a file in UTF-16."""
+    return _SECRET.search(path.read_bytes().replace(b"\0", b"")) is not None
+
+
+def _escaped(path: Path) -> str:
+    """Docker's clients differ in their escapes, but all take ``?`` for any character."""
+    return _SPECIAL.sub("?", str(path))

@@ -105,9 +105,8 @@ def _ask[T](fleet: Mapping[str, Any], call: Callable[[AuthorityServiceStub], T])
     """Returns the first answer of any synchronizer, which need not lead."""
     with open_target(fleet) as target:
         for address in read_addresses(target.address):
-            link = Link(address, target.security, "operator")
             try:
-                with link.channel:
+                with Link(address, target.security, "operator") as link:
                     return call(AuthorityServiceStub(link.channel))
             except grpc.RpcError as error:
                 failure = link.explain(error)

@@ -1,7 +1,7 @@
 """``diloco report``: writes the report of a run, and passes its curves on."""
 
-import contextlib
 import time
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
@@ -9,10 +9,11 @@ import click
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.text import printable
+from decoupled_diloco.values.curves import Curves
 from diloco_fleet.admin.status import StatusClient
 from diloco_fleet.admin.target import RUN_HELP, arguments_for, find_place, fleet_options
 from diloco_fleet.report.text import summary_lines
-from diloco_fleet.report.trackers import CurveTrackers
+from diloco_fleet.report.trackers import send_curves
 from diloco_fleet.report.writing import report_on, report_path
 from diloco_fleet.view.reading import open_run, poll_curves, read_evidence
 
@@ -42,27 +43,28 @@ def command(tracker: tuple[str, ...], watch: bool, **flags: object) -> None:
         run = read_evidence(source)
         path = report_path(run)
         if tracker:
-            with contextlib.closing(CurveTrackers(tracker, path.parent, run.run_id)) as trackers:
-                _send(source, trackers, keeps_sending=watch)
+            polls = _follow(source) if watch else [run.curves]
+            send_curves(polls, tracker, path.parent, run.run_id)
             run = read_evidence(source) if watch else run
     for line in (*summary_lines(report_on(run, arguments_for(place))), f"written: {path}"):
         click.echo(line)
 
 
-def _send(source: Path | StatusClient, trackers: CurveTrackers, *, keeps_sending: bool) -> None:
+def _follow(source: Path | StatusClient) -> Iterator[Curves]:
+    """Yields the curves every few seconds until they are final, also through an outage."""
     is_away = False
     while True:
         try:
             curves, is_final = poll_curves(source)
         except DilocoError as error:
-            if error.reason is not Reason.UNAVAILABLE or not keeps_sending:
+            if error.reason is not Reason.UNAVAILABLE:
                 raise
             if not is_away:
                 click.echo(f"waiting: {printable(error.message)}", err=True)
             is_away = True
         else:
             is_away = False
-            trackers.send(curves)
-            if is_final or not keeps_sending:
+            yield curves
+            if is_final:
                 return
         time.sleep(_WATCH_S)

@@ -37,11 +37,9 @@ _REMEDY: Final = (
     "node 0 on all ports"
 )
 
-# Lets the nodes of an island exchange values, through a store on node 0. Every wait is bounded.
-
 
 class Meeting:
-    """Opens the store on node 0, and connects to it elsewhere. Each wait takes up to ``wait_s``.
+    """Lets the nodes exchange values through a store on node 0. Each wait takes up to ``wait_s``.
 
     Attributes:
         address: where this node reaches the store.
@@ -103,13 +101,10 @@ class Meeting:
     def close(self) -> None:
         """Leaves. Node 0 first gives the others a moment to read the last values."""
         with contextlib.suppress(dist.DistError):
-            num_left = self._store.add("left", 1)
-            deadline = time.monotonic() + 2.0
-            while not self.nodes.index and num_left < self.nodes.count:
-                if time.monotonic() > deadline:
-                    break
+            self._store.add("left", 1)
+            deadline = time.monotonic() + (0.0 if self.nodes.index else 2.0)
+            while time.monotonic() < deadline and self._store.add("left", 0) < self.nodes.count:
                 time.sleep(POLL_S)
-                num_left = self._store.add("left", 0)
         del self._store
 
 
@@ -120,12 +115,10 @@ def named(indices: list[int]) -> str:
 
 def _listen(address: Address) -> socket.socket:
     try:
-        if is_loopback(address):
-            family = socket.AF_INET6 if ":" in address.host else socket.AF_INET
-            return socket.create_server((address.host, address.port), family=family)
-        is_dual = socket.has_dualstack_ipv6()
-        family = socket.AF_INET6 if is_dual else socket.AF_INET
-        return socket.create_server(("", address.port), family=family, dualstack_ipv6=is_dual)
+        host = address.host if is_loopback(address) else ""
+        is_dual = not host and socket.has_dualstack_ipv6()
+        family = socket.AF_INET6 if is_dual or ":" in host else socket.AF_INET
+        return socket.create_server((host, address.port), family=family, dualstack_ipv6=is_dual)
     except OSError as error:
         raise UsageError(
             Reason.PORT_IN_USE,

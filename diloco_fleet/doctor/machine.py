@@ -33,14 +33,16 @@ class Footprint:
         process: host memory that does not depend on the model, in bytes.
     """
 
-    memory: float
-    disk: float
-    disk_with_snapshots: float
-    process: int = 700 << 20
+    memory: float = 0
+    disk: float = 0
+    disk_with_snapshots: float = 0
+    process: int = costs.PROCESS_BYTES
 
 
-CPU_LEARNER: Final = Footprint(memory=24 + STATE_COPY_BYTES, disk=0, disk_with_snapshots=32)
-GPU_LEARNER: Final = Footprint(memory=8 + STATE_COPY_BYTES, disk=0, disk_with_snapshots=32)
+CPU_LEARNER: Final = Footprint(
+    memory=24 + STATE_COPY_BYTES, disk_with_snapshots=32, process=700 << 20
+)
+GPU_LEARNER: Final = replace(CPU_LEARNER, memory=8 + STATE_COPY_BYTES)
 """Parameters, gradients and AdamW's moments, 16 bytes in fp32, are on the device."""
 
 
@@ -51,10 +53,7 @@ def synchronizer_footprint(run: RunSettings, num_shards: int = 1) -> Footprint:
     """
     num_kept = run.keep_snapshots or 2  # A series takes only what it finds, but needs a few.
     if num_shards > 1:
-        snapshots = costs.state_bytes(run) * num_kept
-        return Footprint(
-            memory=0, disk=0, disk_with_snapshots=snapshots, process=costs.PROCESS_BYTES
-        )
+        return Footprint(disk_with_snapshots=costs.state_bytes(run) * num_kept)
     snapshots_and_store = costs.snapshot_bytes(run) * num_kept + costs.store_bytes(run)
     return replace(shard_footprint(run, 1), disk_with_snapshots=math.ceil(snapshots_and_store))
 
@@ -62,18 +61,13 @@ def synchronizer_footprint(run: RunSettings, num_shards: int = 1) -> Footprint:
 def shard_footprint(run: RunSettings, num_shards: int) -> Footprint:
     """Returns the needs of one shard, per parameter of the whole model."""
     disk = math.ceil(costs.store_bytes(run)) / num_shards
-    return Footprint(
-        memory=costs.memory_bytes(run) / num_shards,
-        disk=disk,
-        disk_with_snapshots=disk,
-        process=costs.PROCESS_BYTES,
-    )
+    memory = costs.memory_bytes(run) / num_shards
+    return Footprint(memory=memory, disk=disk, disk_with_snapshots=disk)
 
 
 def relay_footprint(run: RunSettings) -> Footprint:
     """Returns the most that a relay needs: it carries all ranges of all learners."""
-    memory = costs.relay_memory_bytes(run, run.num_learners)
-    return Footprint(memory=memory, disk=0, disk_with_snapshots=0, process=costs.PROCESS_BYTES)
+    return Footprint(memory=costs.relay_memory_bytes(run, run.num_learners))
 
 
 def check_memory(free: int | None, footprint: Footprint, num_parameters: int) -> Finding:

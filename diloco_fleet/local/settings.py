@@ -48,8 +48,7 @@ from diloco_fleet.local.process import Restart
 from diloco_fleet.run_files import RunFiles
 from learner_client.config.automatic import select
 from learner_client.config.settings import ClientSettings, LauncherSettings, split_command
-from learner_client.train.presets import preset_named
-from learner_client.train.settings import MAX_BAD_FRACTION, TrainSettings
+from learner_client.train.settings import MAX_BAD_FRACTION, TrainSettings, preset_named
 from synchronizer_server.settings import ServerSettings
 
 COMMAND_ONLY: Final = ("integration", "gpus_per_learner", "directory", "evaluate_command")

@@ -3,7 +3,7 @@
 import dataclasses
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from itertools import accumulate
 from pathlib import Path
 from typing import Any, Final
@@ -20,6 +20,7 @@ from decoupled_diloco.values.curves import Curves
 from diloco_fleet.local.settings import COMMAND_ONLY, TRAINER_ONLY, Resolved, resolve_resumed
 from diloco_fleet.report.records import RunMetrics, read_metrics
 from diloco_fleet.run_files import FLEET, SYNCHRONIZER, RunFiles
+from learner_client.train.settings import TrainSettings
 from synchronizer_server.store.stored_settings import trainer_values
 
 MAX_LINES: Final = 20_000
@@ -29,31 +30,33 @@ _OF_THE_FLEET: Final = ("exit", "restart", "layout")
 _SILENT: Final = "it fell silent, and has not come back"
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True)
 class Evidence:
     """All that a report or a comparison reads.
 
     Attributes:
-        run_id: id of the run.
-        settings: its settings by section.
+        metrics: a run's journals, or the hub's chronicle in their form.
         num_learners: the planned ones, or the most that have trained at once if those are more.
-        metrics: its journals, or the hub's chronicle in their form.
+        run_id: its id.
+        settings: its settings by section.
         curves: the hub's curves.
         outcome: how it ended, or ``unknown``.
         first_step: the global step before which only the curves are known.
         files: its run directory, if it has one.
-        resolved: the settings in that directory, if the metrics are its journals.
+        has_journals: False if the metrics come from the hub's chronicle.
+        trainer: the shipped trainer's settings, if the metrics are the journals of its run.
     """
 
-    run_id: str
-    settings: Mapping[str, Mapping[str, Any]]
-    num_learners: int
     metrics: RunMetrics
-    curves: Curves
+    num_learners: int
+    run_id: str = ""
+    settings: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
+    curves: Curves = field(default_factory=Curves)
     outcome: str = "unknown"
     first_step: int = 0
     files: RunFiles | None = None
-    resolved: Resolved | None = None
+    has_journals: bool = True
+    trainer: TrainSettings | None = None
 
 
 def from_folder(folder: Path) -> Evidence:
@@ -95,7 +98,7 @@ def from_run_directory(files: RunFiles) -> Evidence:
         curves=curves,
         outcome=str(ends[-1].values.get("outcome", "unknown")) if ends else "unknown",
         files=files,
-        resolved=resolved,
+        trainer=None if resolved.command else resolved.trainer.value,
     )
 
 
@@ -133,6 +136,7 @@ def from_hub(curves: Curves, name: str) -> Evidence:
         curves=curves,
         outcome=chronicle.outcome,
         first_step=chronicle.first_step,
+        has_journals=False,
     )
 
 

@@ -17,6 +17,7 @@ from decoupled_diloco.values.curves import Curve, Point
 from decoupled_diloco.values.data_sources import ENDLESS
 from decoupled_diloco.values.work import Work
 from diloco_fleet.report.data_ledger import DataLedger, add_named_sources, compute_ledger
+from diloco_fleet.report.evidence import Evidence
 from diloco_fleet.report.lineage import (
     LeaderChange,
     count_lost_rounds,
@@ -287,8 +288,8 @@ class Report:
     tokens_per_second: float | None
     data: DataLedger | None
     settings: Mapping[str, Any]
-    sample: str
     problems: tuple[str, ...]
+    sample: str = ""
     training_loss_first: float | None = None
     training_loss_last: float | None = None
     training_loss_lowest: float | None = None
@@ -324,17 +325,10 @@ class Report:
         return dataclasses.asdict(self)
 
 
-def compute_report(
-    metrics: RunMetrics,
-    *,
-    run_id: str,
-    num_learners: int,
-    settings: Mapping[str, Any],
-    outcome: str = "unknown",
-    sample: str = "",
-) -> Report:
-    """Computes every figure from the journals, for a planned fleet of ``num_learners``."""
-    window_s, goodput, uptime = measure_stepping(metrics, num_learners) or (None, None, None)
+def compute_report(run: Evidence) -> Report:
+    """Computes every figure of a run. Those of a user's own model are for `report_on` to add."""
+    metrics = run.metrics
+    window_s, goodput, uptime = measure_stepping(metrics, run.num_learners) or (None, None, None)
     rounds = final_blocks(metrics.round_blocks, leaderships(metrics))
     contributions = _totals(x.contributions for x in rounds)
     num_live = sum(x.num_live for x in rounds)
@@ -346,11 +340,14 @@ def compute_report(
     restarts = count_restarts(metrics)
     warnings = run_warnings(metrics)
     return Report(
-        run_id=run_id,
-        outcome=outcome,
+        run_id=run.run_id,
+        outcome=run.outcome,
+        first_step=run.first_step,
+        has_journals=run.has_journals,
+        newest_loss=max(run.curves.training, default=None),
         **_evaluation_fields(metrics.evaluations),
         **_work_fields(metrics, rounds, num_stepped, max(num_fragments, 1)),
-        rounds=rounds[-1].global_step if rounds else 0,
+        rounds=rounds[-1].global_step if rounds else run.first_step,
         rounds_lost=count_lost_rounds(metrics),
         goodput=goodput,
         uptime=uptime,
@@ -371,9 +368,8 @@ def compute_report(
         given_up=_given_up(metrics),
         step_overhead=_step_overhead(metrics),
         tokens_per_second=_ratio(num_stepped, window_s),
-        data=_ledger(metrics, rounds, settings.get("run", {}), outcome),
-        settings=settings,
-        sample=sample,
+        data=_ledger(run, rounds),
+        settings=run.settings,
         problems=(*(str(x) for x in warnings if x.is_problem), *metrics.problems),
         warnings=warnings,
         num_fragments=num_fragments if num_parameters else None,
@@ -383,13 +379,11 @@ def compute_report(
     )
 
 
-def _ledger(
-    metrics: RunMetrics, rounds: Sequence[RoundBlock], run: Mapping[str, Any], outcome: str
-) -> DataLedger | None:
-    ledger = add_named_sources(compute_ledger(entry.data for entry in rounds), metrics)
+def _ledger(run: Evidence, rounds: Sequence[RoundBlock]) -> DataLedger | None:
+    ledger = add_named_sources(compute_ledger(entry.data for entry in rounds), run.metrics)
     # Learners hold their reserves until a budget is spent, but a run of passes must end with none.
-    has_budget = run.get("total_tokens") or run.get("total_global_steps")
-    if ledger and has_budget and outcome == "complete":
+    has_budget = any(map(run.settings.get("run", {}).get, ("total_tokens", "total_global_steps")))
+    if ledger and has_budget and run.outcome == "complete":
         return dataclasses.replace(ledger, open=0, spare=ledger.open)
     return ledger
 

@@ -3,8 +3,8 @@
 import json
 import math
 import statistics
-from collections import deque
-from collections.abc import Sequence
+from bisect import bisect_right
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from itertools import accumulate, groupby
 from pathlib import Path
@@ -159,6 +159,23 @@ def _draw_restarts(axes: Axes, rows: Axes, restarts: Sequence[tuple[int, str]]) 
     rows.grid(visible=True, alpha=0.3)
 
 
+def _trailing_means(
+    steps: Sequence[StepBlock], width: int, stride: int, longest_s: float
+) -> Iterator[tuple[float, float]]:
+    """Yields the mean of the last ``width`` losses, after every ``stride`` of them."""
+    counts = [0, *accumulate(x.num_losses for x in steps)]
+    sums = [0.0, *accumulate(x.loss_sum for x in steps)]
+    plotted = -stride
+    for end, step in enumerate(steps, 1):
+        stood_still = end > 1 and step.time - steps[end - 2].time > longest_s * step.count
+        if stood_still:
+            yield _BREAK
+        if stood_still or counts[end] - plotted >= stride or end == len(steps):
+            plotted = counts[end]
+            start = max(bisect_right(counts, counts[end] - width) - 1, 0)
+            yield float(step.global_step), (sums[end] - sums[start]) / (counts[end] - counts[start])
+
+
 def loss_curve(steps: Sequence[StepBlock]) -> list[tuple[float, float]]:
     """Returns (global step, loss) points of a trailing mean, at most about 2000 of them.
 
@@ -177,37 +194,11 @@ def loss_curve(steps: Sequence[StepBlock]) -> list[tuple[float, float]]:
     points: list[tuple[float, float]] = []
     for _, group in groupby(known, key=lambda step: step.process_run):
         points += [_BREAK] if points else []
-        points += _process_run_curve(list(group), width, stride, longest_s)
+        points += _trailing_means(list(group), width, stride, longest_s)
     return [
         (global_step, statistics.fmean(loss for _, loss in same))
         for global_step, same in groupby(points, key=lambda point: point[0])
     ]
-
-
-def _process_run_curve(
-    steps: Sequence[StepBlock], width: int, stride: int, longest_s: float
-) -> list[tuple[float, float]]:
-    points = []
-    window: deque[StepBlock] = deque()
-    loss_sum = 0.0
-    num_losses = 0
-    num_unplotted = stride
-    for step in steps:
-        stood_still = bool(window) and step.time - window[-1].time > longest_s * step.count
-        window.append(step)
-        loss_sum = loss_sum + step.loss_sum
-        num_losses = num_losses + step.num_losses
-        while num_losses - window[0].num_losses >= width:
-            oldest = window.popleft()
-            loss_sum = loss_sum - oldest.loss_sum
-            num_losses = num_losses - oldest.num_losses
-        if stood_still:
-            points.append(_BREAK)
-        num_unplotted += step.num_losses
-        if stood_still or num_unplotted >= stride or step is steps[-1]:
-            points.append((float(step.global_step), loss_sum / num_losses))
-            num_unplotted = 0
-    return points
 
 
 def named(curves: Curves) -> dict[str, Curve]:

@@ -1,6 +1,7 @@
-"""Formats and writes the report of a run as Markdown and JSON."""
+"""Formats and writes the report of a run as Markdown and JSON. Names and messages stay text."""
 
 import math
+import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 from pathlib import Path
@@ -17,7 +18,6 @@ from decoupled_diloco.text import printable
 from decoupled_diloco.values.curves import Curve, Point
 from diloco_fleet.report.data_ledger import DataLedger, count_samples, is_stream, source_label
 from diloco_fleet.report.figures import Report, SiteFigures
-from diloco_fleet.report.markdown import escaped, inline_code
 from diloco_fleet.report.plots import PLOT
 
 _MAX_PROBLEMS_IN_TERMINAL: Final = 5
@@ -105,6 +105,9 @@ _OUTCOMES: Final = {
     "killed": "was killed",
     "failed": "failed",
 }
+
+# An underscore between letters or digits starts no emphasis, and names are full of them.
+_MARKUP: Final = re.compile(r"[\\`*\[\]$~]|(?<![^\W_])_|_(?![^\W_])")
 
 
 def write_report(path: Path, report: Report) -> None:
@@ -273,6 +276,25 @@ def _number(value: float | None, unit: str = "") -> str:
 
 def _share(value: float | None, meaning: str = "") -> str:
     return "-" if value is None else f"{value:.1%}{meaning}"
+
+
+def escaped(text: object) -> str:
+    """Returns one line of Markdown that shows the text as it is."""
+    line = _MARKUP.sub(r"\\\g<0>", _one_line(text))
+    return line.replace("&", "&amp;").replace("<", "&lt;")
+
+
+def inline_code(text: object) -> str:
+    """Returns the text as inline code, fenced by more backticks than it has in a row."""
+    line = _one_line(text)
+    longest = max(map(len, re.findall(r"`+", line)), default=0)
+    fence = "`" * (longest + 1)
+    padding = " " if longest else ""
+    return f"{fence}{padding}{line}{padding}{fence}" if line else ""
+
+
+def _one_line(text: object) -> str:
+    return printable(" ".join(str(text).split()))
 
 
 def markdown_table(names: Sequence[str], rows: Iterable[Sequence[object]]) -> str:

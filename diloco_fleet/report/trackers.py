@@ -3,7 +3,8 @@
 import contextlib
 import os
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from itertools import groupby
 from pathlib import Path
 from typing import Final
 
@@ -16,13 +17,14 @@ _Write = Callable[[Mapping[str, float], int], None]
 _NAME: Final = "fleet"
 
 
-class CurveTrackers:
-    """Sends each point once, against its global step. The caller must close it.
+def send_curves(polls: Iterable[Curves], kinds: Collection[str], folder: Path, run_id: str) -> None:
+    """Sends each point once, against its global step.
 
     After a restore has cut the curves, they are sent again: TensorBoard then drops the earlier
     points, and W&B, which cannot, gets a new run in the same group.
 
     Args:
+        polls: the curves of a run, as they grow.
         kinds: any of ``tensorboard`` and ``wandb``.
         folder: parent of the output folders ``tensorboard/fleet/`` and ``wandb/``.
         run_id: names the group in W&B.
@@ -30,42 +32,28 @@ class CurveTrackers:
     Raises:
         UsageError: as `check_trackers`.
     """
+    check_trackers(kinds)
+    openers = [_OPENERS[kind] for kind in dict.fromkeys(kinds)]
+    for _, since_restore in groupby(filter(None, polls), key=lambda x: x.restored_term):
+        # Closed without the exception, because W&B would take Ctrl-C for a crash.
+        with contextlib.closing(contextlib.ExitStack()) as stack:
+            writers = [stack.enter_context(x(folder, run_id)) for x in openers]
+            for global_step, values in _new_rows(since_restore):
+                for write in writers:
+                    write(values, global_step)
 
-    def __init__(self, kinds: Collection[str], folder: Path, run_id: str) -> None:
-        check_trackers(kinds)
-        self._openers = [_OPENERS[kind] for kind in dict.fromkeys(kinds)]
-        self._folder = folder
-        self._run_id = run_id
-        self._open = contextlib.ExitStack()
-        self._writers: list[_Write] = []
-        self._restored_term: int | None = None
-        self._sent: dict[str, int] = {}
 
-    def send(self, curves: Curves) -> None:
-        """Sends the points that are newer than those of the last call."""
-        if not curves:
-            return
-        if curves.restored_term != self._restored_term:
-            self.close()
-            self._writers = [
-                self._open.enter_context(x(self._folder, self._run_id)) for x in self._openers
-            ]
-            self._restored_term = curves.restored_term
-            self._sent = {}
+def _new_rows(polls: Iterable[Curves]) -> Iterator[tuple[int, dict[str, float]]]:
+    sent: dict[str, int] = {}
+    for curves in polls:
         tagged = {f"evaluation/{name}": curve for name, curve in curves.evaluations.items()}
         rows = defaultdict[int, dict[str, float]](dict)
         for tag, curve in (tagged | {"train/loss": curves.training}).items():
             for point in curve:
-                if point.global_step > self._sent.get(tag, -1):
+                if point.global_step > sent.get(tag, -1):
                     rows[point.global_step] |= {tag: point.value, "tokens": point.num_tokens}
-                    self._sent[tag] = point.global_step
-        for global_step in sorted(rows):
-            for write in self._writers:
-                write(rows[global_step], global_step)
-
-    def close(self) -> None:
-        """Writes what is still queued."""
-        self._open.close()
+                    sent[tag] = point.global_step
+        yield from sorted(rows.items())
 
 
 @contextlib.contextmanager

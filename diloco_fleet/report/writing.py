@@ -20,8 +20,7 @@ from diloco_fleet.report.plots import (
 )
 from diloco_fleet.report.text import write_report
 from diloco_fleet.run_files import RunFiles
-from learner_client.train.presets import preset_named
-from learner_client.train.settings import TrainSettings
+from learner_client.train.settings import TrainSettings, preset_named
 
 _PROMPT: Final = "The "
 _SAMPLE_TOKENS: Final = 300
@@ -51,23 +50,10 @@ def report_on(run: Evidence, naming: Sequence[str] = ()) -> Report:
     path = report_path(run)
     metrics = run.metrics
     curves = run.curves
-    report = compute_report(
-        metrics,
-        run_id=run.run_id,
-        num_learners=run.num_learners,
-        settings=run.settings,
-        outcome=run.outcome,
-    )
-    report = dataclasses.replace(
-        report,
-        rounds=report.rounds or run.first_step,
-        first_step=run.first_step,
-        has_journals=run.resolved is not None,
-        newest_loss=max(curves.training, default=None),
-    )
-    if run.files and run.resolved and not run.resolved.command:
+    report = compute_report(run)
+    if run.files and run.trainer:
         # The shipped trainer's evaluator has a journal, and has exported the model.
-        report = dataclasses.replace(report, sample=_sample(run.files, run.resolved.trainer.value))
+        report = dataclasses.replace(report, sample=_sample(run.files, run.trainer))
     else:
         first, last, lowest = training_losses(step_losses(metrics) or curves.losses)
         naming = [str(run.files.root)] if run.files else naming

@@ -17,6 +17,7 @@ from diloco_fleet.run_files import FleetFile
 from diloco_fleet.view.learner_table import HAS_LEFT
 from diloco_fleet.view.live import (
     Scene,
+    WarningFeed,
     leadership_lines,
     measure_progress,
     process_states,
@@ -24,7 +25,6 @@ from diloco_fleet.view.live import (
     render,
     shown_phase,
 )
-from diloco_fleet.view.warning_lines import WarningFeed
 
 TABLE_INTERVAL_S: Final = 0.5
 LINE_INTERVAL_S: Final = 10.0

@@ -9,7 +9,7 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from decoupled_diloco.errors import Reason, UsageError
-from learner_client.train.corpus import ImageShape, Tokens
+from learner_client.train.corpus import Tokens
 from learner_client.train.data import images_of
 from learner_client.train.model import Model, evaluating
 
@@ -56,9 +56,10 @@ def evaluate(
         UsageError: DATA_EMPTY with fewer than 2 tokens, DATA_MISMATCH when a token is not in
             the model's vocabulary.
     """
-    shape = model.config.images
-    if shape:
-        inputs, targets = _images(tokens, shape, max_tokens)
+    if shape := model.config.images:
+        count = len(tokens) // (shape.num_values + 1)
+        count = count if max_tokens is None else max(1, min(count, max_tokens))
+        inputs, targets = images_of(tokens, list(range(count)), shape)  # They are already shuffled.
     else:
         inputs, targets = _windows(tokens, sequence_length, max_tokens)
         vocab_size = model.config.vocab_size
@@ -81,14 +82,6 @@ def evaluate(
     count = targets.numel()
     accuracy = num_right / count if shape else None
     return EvaluationResult(loss=total / count, num_tokens=count, accuracy=accuracy)
-
-
-def _images(records: Tokens, shape: ImageShape, max_images: int | None) -> tuple[Tensor, Tensor]:
-    """Returns the first images and their labels. The corpus is already shuffled."""
-    count = len(records) // (shape.num_values + 1)
-    if max_images is not None:
-        count = max(1, min(count, max_images))
-    return images_of(records, list(range(count)), shape)
 
 
 def _windows(tokens: Tokens, sequence_length: int, max_tokens: int | None) -> tuple[Tensor, Tensor]:

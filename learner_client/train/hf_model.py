@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from decoupled_diloco.errors import Reason, UsageError
-from learner_client.errors import some_of
+from learner_client.errors import import_extra, some_of
 from learner_client.train.hub import read_object
 from learner_client.train.model_config import CONFIG_FILE, Architecture
 
@@ -83,13 +83,7 @@ def build_hf_model(architecture: Architecture, seed: int) -> HFModel:
 
 def import_transformers() -> Any:  # noqa: ANN401 - an optional package
     """Returns the module; raises UsageError (CONFIG_INVALID) if it is not installed."""
-    try:
-        import transformers  # noqa: PLC0415 - an optional extra
-    except ImportError as error:
-        raise UsageError(
-            Reason.CONFIG_INVALID,
-            "a Hugging Face model needs the Python package transformers: pip install transformers",
-        ) from error
+    transformers = import_extra("transformers", "a Hugging Face model")
     transformers.logging.disable_progress_bar()
     return transformers
 

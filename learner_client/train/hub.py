@@ -41,7 +41,7 @@ def find_files(setting: str, source: str, names: Iterable[str]) -> dict[str, Pat
             setting, source, "is not a folder; to download it, pip install huggingface_hub"
         ) from error
     found = {}
-    failure = None
+    failure: Exception | None = None
     for name in names:
         try:
             found[name] = Path(huggingface_hub.hf_hub_download(source, name))
@@ -50,9 +50,16 @@ def find_files(setting: str, source: str, names: Iterable[str]) -> dict[str, Pat
         except huggingface_hub.errors.EntryNotFoundError:
             continue
         except Exception as error:  # The library also raises the errors of its HTTP client.
-            raise _not_downloaded(setting, source, error) from error
+            found.clear()
+            failure = error
+            break
     if failure and not found:
-        raise _not_downloaded(setting, source, failure) from failure
+        first_line = str(failure).strip().partition("\n")[0]
+        why = (
+            f"is not a folder, and the Hugging Face hub did not provide it ({first_line}); check "
+            "the name and the connection, and set HF_TOKEN for a gated repository"
+        )
+        raise invalid_source(setting, source, why) from failure
     return found
 
 
@@ -76,13 +83,3 @@ def read_object(path: Path) -> dict[str, Any]:
 def invalid_source(setting: str, source: str, why: str) -> UsageError:
     """Returns CONFIG_INVALID for a model or tokenizer that cannot be used."""
     return UsageError(Reason.CONFIG_INVALID, f"{setting} {source} {why}", key=setting)
-
-
-def _not_downloaded(setting: str, source: str, error: Exception) -> UsageError:
-    first_line = str(error).strip().partition("\n")[0]
-    return invalid_source(
-        setting,
-        source,
-        f"is not a folder, and the Hugging Face hub did not provide it ({first_line}); check the "
-        "name and the connection, and set HF_TOKEN for a gated repository",
-    )

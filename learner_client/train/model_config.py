@@ -14,8 +14,7 @@ from decoupled_diloco import presence
 from decoupled_diloco.errors import Reason, UsageError
 from learner_client.train.corpus import CorpusInfo, ImageShape
 from learner_client.train.hub import read_object
-from learner_client.train.presets import Preset, preset_named
-from learner_client.train.settings import TrainSettings
+from learner_client.train.settings import Preset, TrainSettings, preset_named
 
 _BOUNDS: Final = {
     "vocab_size": (1, 1 << 24),

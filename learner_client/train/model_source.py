@@ -17,8 +17,7 @@ from learner_client.train.model_config import (
     ORIGIN_FILE,
     check_length,
 )
-from learner_client.train.presets import PRESETS
-from learner_client.train.settings import TrainSettings
+from learner_client.train.settings import PRESETS, TrainSettings
 from learner_client.train.tokenizer import Tokenizer
 
 _WEIGHTS_FILE: Final = "model.safetensors"

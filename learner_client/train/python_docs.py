@@ -91,17 +91,11 @@ def _topics(tree: ast.Module) -> Iterator[str]:
             yield from (value.strip() for value in values if isinstance(value, str))
 
 
-def _docstrings(tree: ast.Module) -> Iterator[str]:
-    for node in _documented(tree):
-        text = ast.get_docstring(node, clean=False)
-        if text and len(text) >= _MIN_CHARACTERS:
-            yield inspect.cleandoc(text)
-
-
-def _documented(node: ast.AST) -> Iterator[_Documented]:
-    """Yields the nodes that can have a docstring, in source order. Skips expressions."""
-    if isinstance(node, _Documented):
-        yield node
+def _docstrings(node: ast.AST) -> Iterator[str]:
+    """Yields the docstrings in source order. It does not descend into expressions."""
+    text = ast.get_docstring(node, clean=False) if isinstance(node, _Documented) else None
+    if text and len(text) >= _MIN_CHARACTERS:
+        yield inspect.cleandoc(text)
     for name in ("body", "handlers", "orelse", "finalbody", "cases"):
         for child in getattr(node, name, ()):
-            yield from _documented(child)
+            yield from _docstrings(child)

@@ -1,9 +1,10 @@
-"""The shipped trainer's settings. The synchronizer serves them to every learner of a run."""
+"""The shipped trainer's models by name, and its settings, which the synchronizer serves."""
 
 import dataclasses
+import difflib
 import json
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final
 
@@ -12,7 +13,6 @@ import msgspec
 from decoupled_diloco.config.fields import Group, check_limits, choice, setting
 from decoupled_diloco.config.tables import from_table
 from decoupled_diloco.errors import Reason, UsageError
-from learner_client.train.presets import PRESETS, preset_named
 from learner_client.train.tokenizer import BYTES
 
 MAX_BAD_FRACTION: Final = 0.01
@@ -26,6 +26,77 @@ _OMITTED_AT_DEFAULT: Final = (
     "load_balancing_weight",
 )
 """A standby compares the JSON text with its leader's, so it must stay as 0.8.0 writes it."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Preset:
+    """A size of the transformer, without vocabulary and sequence length.
+
+    Attributes:
+        num_layers: transformer blocks.
+        hidden_size: width of the residual stream, D.
+        num_heads: attention heads; ``hidden_size / num_heads`` is even.
+        intermediate_size: width inside the SwiGLU, or inside each expert.
+        num_experts: per block, E; 0 for a dense model.
+        experts_per_token: k of the top-k routing, 2 to E: the weights of the chosen experts sum to
+            1, so that with one the router would learn nothing from the task.
+        patches_per_side: patches along each side of an image, or 0 for text.
+    """
+
+    num_layers: int
+    hidden_size: int
+    num_heads: int
+    intermediate_size: int
+    num_experts: int = 0
+    experts_per_token: int = 0
+    patches_per_side: int = 0
+
+
+_DENSE: Final = {
+    "micro": Preset(num_layers=2, hidden_size=32, num_heads=2, intermediate_size=64),
+    "tiny": Preset(num_layers=4, hidden_size=96, num_heads=3, intermediate_size=256),
+    "mini": Preset(num_layers=6, hidden_size=160, num_heads=5, intermediate_size=448),
+    "small": Preset(num_layers=8, hidden_size=320, num_heads=5, intermediate_size=864),
+    "medium": Preset(num_layers=10, hidden_size=512, num_heads=8, intermediate_size=1344),
+    "large": Preset(num_layers=14, hidden_size=768, num_heads=12, intermediate_size=2048),
+}
+"""About 30k, 0.5M, 2M, 10M, 30M and 100M parameters, with bytes as tokens."""
+
+
+def _with_experts(size: str, num_experts: int) -> Preset:
+    """Routes to two half-width experts, so a token uses as many parameters as when dense."""
+    dense = _DENSE[size]
+    width = dense.intermediate_size // 2
+    return replace(dense, intermediate_size=width, num_experts=num_experts, experts_per_token=2)
+
+
+PRESETS: Final[dict[str, Preset]] = {
+    **_DENSE,
+    "moe-micro": _with_experts("micro", 4),
+    "moe-tiny": _with_experts("tiny", 4),
+    "moe-small": _with_experts("small", 8),
+    "moe-large": _with_experts("large", 8),
+    "vit-micro": replace(_DENSE["micro"], patches_per_side=4),
+    "vit-tiny": replace(_DENSE["tiny"], patches_per_side=4),
+    "vit-small": replace(_DENSE["small"], patches_per_side=8),
+}
+"""docs/models.md has their sizes."""
+
+
+def preset_named(name: str) -> Preset:
+    """Returns the preset of that name.
+
+    Raises:
+        UsageError: CONFIG_INVALID, with the nearest name.
+    """
+    if name not in PRESETS:
+        near = difflib.get_close_matches(name, PRESETS, n=1)
+        hint = f"; did you mean '{near[0]}'?" if near else ""
+        raise UsageError(
+            Reason.CONFIG_INVALID,
+            f"there is no model preset '{name}': choose one of {', '.join(PRESETS)}{hint}",
+        )
+    return PRESETS[name]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -106,11 +177,12 @@ class TrainSettings:
         preset_named(self.preset)
         check_limits(self)
         if self.learning_rate == 0.0:
-            raise _invalid("learning_rate", self.learning_rate, "a number above 0")
-        if not self.tokenizer:
-            raise _invalid(
-                "tokenizer", self.tokenizer, f"'{BYTES}', a name on the Hugging Face hub or a path"
+            raise UsageError(
+                Reason.CONFIG_INVALID, "learning_rate is 0.0; it must be a number above 0"
             )
+        if not self.tokenizer:
+            wanted = f"'{BYTES}', a name on the Hugging Face hub or a path"
+            raise UsageError(Reason.CONFIG_INVALID, f"tokenizer is ''; it must be {wanted}")
         if self.architecture and self.preset != TrainSettings().preset:
             raise UsageError(
                 Reason.CONFIG_CONFLICT,
@@ -172,9 +244,3 @@ class TrainSettings:
     def from_mapping(cls, values: Mapping[str, Any]) -> TrainSettings:
         """Like `from_json`, for values that are already parsed."""
         return from_table(cls, values, "training settings")
-
-
-def _invalid(name: str, value: object, wanted: str) -> UsageError:
-    return UsageError(
-        Reason.CONFIG_INVALID, f"{name} is {value!r}; it must be {wanted}", setting=name
-    )

@@ -4,7 +4,6 @@ import signal
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
-from types import FrameType
 
 from decoupled_diloco.errors import EXIT_TERMINATED
 
@@ -16,9 +15,7 @@ class StopRequest(threading.Event):
     has no work to finish, so a stop request exits immediately.
     """
 
-    def __init__(self) -> None:
-        super().__init__()
-        self._is_exit_deferred = False
+    _is_exit_deferred = False
 
     def defer_exit(self) -> None:
         """Declares that the caller polls this event from now on."""
@@ -49,10 +46,6 @@ class StopRequest(threading.Event):
 def stop_on_signals() -> StopRequest:
     """Returns a stop request that SIGTERM and SIGINT trigger."""
     stop = StopRequest()
-
-    def handler(_number: int, _frame: FrameType | None) -> None:
-        stop.ask()
-
     for number in (signal.SIGTERM, signal.SIGINT):
-        signal.signal(number, handler)
+        signal.signal(number, lambda *_: stop.ask())
     return stop

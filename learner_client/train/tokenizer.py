@@ -12,6 +12,7 @@ import numpy.typing as npt
 
 from decoupled_diloco import presence
 from decoupled_diloco.errors import Reason, UsageError
+from learner_client.errors import import_extra
 from learner_client.train.hub import find_files, invalid_source, read_object
 
 BYTES: Final = "bytes"
@@ -96,8 +97,7 @@ def _write_config(folder: Path, config: Mapping[str, Any]) -> None:
 class HFTokenizer:
     """A tokenizer of the ``tokenizers`` library, read from its ``tokenizer.json``.
 
-    ``companions`` has the paths of ``tokenizer_config.json`` and the like, by name. By default,
-    they are those beside a file that is called ``tokenizer.json``.
+    Beside a file of that very name, ``tokenizer_config.json`` and the like are read too.
 
     Attributes:
         name: ``hf:`` and the SHA-256 of the file.
@@ -108,7 +108,7 @@ class HFTokenizer:
             missing or invalid.
     """
 
-    def __init__(self, path: Path, companions: Mapping[str, Path] | None = None) -> None:
+    def __init__(self, path: Path) -> None:
         try:
             content = path.read_bytes()
         except OSError as error:
@@ -117,13 +117,10 @@ class HFTokenizer:
                 f"tokenizer file {path} cannot be read ({error.strerror}); "
                 f"give a folder, a name on the Hugging Face hub, a tokenizer.json, or '{BYTES}'",
             ) from error
-        if companions is None:
-            names = _COMPANIONS if path.name == TOKENIZER_FILE else ()
-            companions = find_files("tokenizer", str(path.parent), names)
         self._content = content
         self._tokenizer = _parse(path, content)
         self.name = f"hf:{hashlib.sha256(content).hexdigest()}"
-        self._config = _read_config(companions)
+        self._config = _read_config(path.parent) if path.name == TOKENIZER_FILE else {}
         self.end_of_text = self._find_end_of_text()
 
     def _find_end_of_text(self) -> int | None:
@@ -170,8 +167,9 @@ Its ``save`` writes the files for `load_tokenizer` and ``AutoTokenizer``.
 """
 
 
-def _read_config(files: Mapping[str, Path]) -> dict[str, Any]:
+def _read_config(folder: Path) -> dict[str, Any]:
     """Merges the files that accompany a ``tokenizer.json``."""
+    files = find_files("tokenizer", str(folder), _COMPANIONS)
     config: dict[str, Any] = {}
     for name in (_SPECIAL_TOKENS_FILE, CONFIG_FILE):
         for key, value in (read_object(files[name]) if name in files else {}).items():
@@ -183,14 +181,7 @@ def _read_config(files: Mapping[str, Path]) -> dict[str, Any]:
 
 
 def _parse(path: Path, content: bytes) -> Any:  # noqa: ANN401 - a class of an optional package
-    try:
-        import tokenizers  # noqa: PLC0415 - an optional extra, needed by few runs
-    except ImportError as error:
-        raise UsageError(
-            Reason.CONFIG_INVALID,
-            f"tokenizer {path} needs the Python package tokenizers: "
-            f"pip install tokenizers, or use tokenizer '{BYTES}'",
-        ) from error
+    tokenizers = import_extra("tokenizers", f"tokenizer {path}", f", or use tokenizer '{BYTES}'")
     try:
         # A file that was saved for fine-tuning would cut or pad every document.
         definition = {**json.loads(content), "truncation": None, "padding": None}
@@ -225,7 +216,7 @@ def build_tokenizer(setting: str) -> Tokenizer:
         )
     if files[TOKENIZER_FILE].read_bytes() == _byte_level_tokenizer():
         return ByteTokenizer()
-    return HFTokenizer(files[TOKENIZER_FILE], files)
+    return HFTokenizer(files[TOKENIZER_FILE])
 
 
 def load_tokenizer(name: str, folder: Path) -> Tokenizer | None:

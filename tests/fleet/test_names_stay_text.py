@@ -9,6 +9,7 @@ from markdown_it import MarkdownIt
 from rich.console import Console
 
 from decoupled_diloco.v1 import admin_pb2
+from diloco_fleet.report.evidence import Evidence
 from diloco_fleet.report.figures import compute_report
 from diloco_fleet.report.plots import draw_losses, save_figure
 from diloco_fleet.report.records import RunMetrics
@@ -41,7 +42,10 @@ def test_terminal_shows_the_name(name):
 @pytest.mark.parametrize("name", NAMES)
 def test_report_shows_the_name(name):
     metrics, settings = RunMetrics(problems=(name,)), {"run": {"run_id": name}}
-    report = compute_report(metrics, run_id=name, num_learners=1, settings=settings, sample=name)
+    report = dataclasses.replace(
+        compute_report(Evidence(metrics, num_learners=1, run_id=name, settings=settings)),
+        sample=name,
+    )
     report = dataclasses.replace(report, contributions={name: 1}, given_up=(name,))
     page = MarkdownIt().enable("table").render(markdown(report))
     assert page.count(html.escape(spelled(name))) == 6

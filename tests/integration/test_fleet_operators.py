@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from decoupled_diloco.errors import EXIT_TOLD_TO_LEAVE
+from diloco_fleet.report.evidence import Evidence
 from diloco_fleet.report.figures import compute_report
 from tests.support.fleet.harness import IN_FLIGHT, Fleet, Lines, diloco, small
 from tests.support.fleet.replaying import assert_replays, said
@@ -179,7 +180,7 @@ def test_after_all_of_it_no_round_is_lost_and_the_data_add_up(fleet: Fleet) -> N
     settle(fleet)
     metrics = fleet.metrics()
     report = compute_report(
-        metrics, run_id=fleet.state().run_id, num_learners=len(EVERYBODY), settings={}
+        Evidence(metrics, num_learners=len(EVERYBODY), run_id=fleet.state().run_id)
     )
     assert report.rounds_lost == 0
     assert len(report.leader_changes) >= 2

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final
 
 from decoupled_diloco import presence
 from decoupled_diloco.errors import Reason, UsageError
@@ -149,22 +149,15 @@ def _check_widths(listed_files: Sequence[ListedFile]) -> None:
                 raise unknown_width(listed.file, "it looks unlike the other shards of its series")
 
 
-class Expansion(NamedTuple):
-    """The entries that one source names.
-
-    Attributes:
-        files: its files, without hidden ones.
-        folder: its path, if it is a folder.
-        skipped: the reason for each entry that is not a file, by name.
-    """
-
-    files: list[DataFile]
-    folder: str | None
-    skipped: dict[str, str]
+_Entries = tuple[list[DataFile], str | None, dict[str, str]]
 
 
-def expand(source: str) -> Expansion:
+def expand(source: str) -> _Entries:
     """Lists one source.
+
+    Returns:
+        Its files without hidden ones, its path if it is a folder, and the reason for each entry
+        that is not a file, by name.
 
     Raises:
         UsageError: DATA_MISSING, or DATA_BINARY for a broken link in place of a shard.
@@ -176,12 +169,12 @@ def expand(source: str) -> Expansion:
     name = without_credentials(source)
     with read_errors(name):
         list_files = _expand_url if "://" in source else _expand_path
-        found = retried(name, lambda: list_files(source), FIRST_CONTACT_S)
-    has_content = not all(is_documentation(x.path) for x in found.files)
-    if _MATCHED_FOLDER in found.skipped.values() and not has_content:
+        files, folder, skipped = retried(name, lambda: list_files(source), FIRST_CONTACT_S)
+    has_content = not all(is_documentation(x.path) for x in files)
+    if _MATCHED_FOLDER in skipped.values() and not has_content:
         problem = f"pattern {name} matches folders but no data file; give the folders by name"
-    elif found.files or found.folder is not None:
-        return found
+    elif files or folder is not None:
+        return files, folder, skipped
     elif glob.has_magic(name):
         problem = f"pattern {name} matches no file; quote it, and check it with ls"
     elif os.path.exists(source):
@@ -191,7 +184,7 @@ def expand(source: str) -> Expansion:
     raise UsageError(Reason.DATA_MISSING, problem, path=name)
 
 
-def _expand_path(source: str) -> Expansion:
+def _expand_path(source: str) -> _Entries:
     path = Path(source).expanduser()
     if presence.is_dir(path):
         paths = list(_walk(path, set()))
@@ -208,7 +201,7 @@ def _expand_path(source: str) -> Expansion:
         if suffix_of(name) in SHARD_SUFFIXES:
             raise IncompleteFileError(name, "it is a broken link", "restore or remove it")
         skipped[name] = "a broken link"
-    return Expansion(files, str(path) if presence.is_dir(path) else None, skipped)
+    return files, str(path) if presence.is_dir(path) else None, skipped
 
 
 def _walk(folder: Path, visited: set[Path]) -> Iterator[Path]:
@@ -221,7 +214,7 @@ def _walk(folder: Path, visited: set[Path]) -> Iterator[Path]:
             yield from _walk(entry, visited)
 
 
-def _expand_url(source: str) -> Expansion:
+def _expand_url(source: str) -> _Entries:
     import fsspec  # noqa: PLC0415 - slow to import, and needed only for URLs
 
     filesystem, path = fsspec.core.url_to_fs(source)
@@ -246,7 +239,7 @@ def _expand_url(source: str) -> Expansion:
         files = list(pool.map(describe, names))
     folders = (x for x in entries if entries[x]["type"] == "directory" and "**" not in path)
     shown = (without_credentials(filesystem.unstrip_protocol(x)) for x in folders)
-    return Expansion(files, folder, dict.fromkeys(shown, _MATCHED_FOLDER))
+    return files, folder, dict.fromkeys(shown, _MATCHED_FOLDER)
 
 
 def _folder_order(path: str) -> tuple[list[str], str]:

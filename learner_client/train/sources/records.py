@@ -15,6 +15,7 @@ import numpy as np
 
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.text import printable
+from learner_client.errors import import_extra
 from learner_client.train.sources.formats import Format
 from learner_client.train.sources.streams import (
     DataFile,
@@ -272,13 +273,7 @@ def _csv_rows(file: DataFile, stream: IO[bytes], text_field: str) -> _Rows:
 
 
 def _table_rows(file: DataFile, stream: IO[bytes], text_field: str) -> _Rows:
-    try:
-        import pyarrow  # noqa: PLC0415 - an optional extra
-    except ImportError as error:
-        raise UsageError(
-            Reason.CONFIG_INVALID,
-            f"data file {file.name} needs the Python package pyarrow: pip install pyarrow",
-        ) from error
+    pyarrow = import_extra("pyarrow", f"data file {file.name}")
     number = 0
     try:
         for batch in _batches(file, stream, text_field):
@@ -314,19 +309,17 @@ def _batches(file: DataFile, stream: IO[bytes], text_field: str) -> Iterator[Any
         table = parquet.ParquetFile(
             stream, buffer_size=_PIECE_CHARACTERS, pre_buffer=False, page_checksum_verification=True
         )
-        names = table.schema_arrow.names
-        wanted = _wanted_columns(file, names, text_field)
+        wanted = _wanted_columns(file, table.schema_arrow.names, text_field)
         batches = table.iter_batches(_BATCH_ROWS, columns=wanted, use_threads=False)
     elif magic == b"ARROW1":
         table = ipc.open_file(stream)
-        names = table.schema.names
+        wanted = _wanted_columns(file, table.schema.names, text_field)
         batches = map(table.get_batch, range(table.num_record_batches))
     elif magic.startswith(b"\xff\xff\xff\xff"):
         batches = ipc.open_stream(stream)
-        names = batches.schema.names
+        wanted = _wanted_columns(file, batches.schema.names, text_field)
     else:
         raise unreadable(file.name, "is neither Parquet nor Arrow; correct its suffix")
-    wanted = _wanted_columns(file, names, text_field)
     for batch in batches:
         for start in range(0, batch.num_rows, _BATCH_ROWS):
             yield batch.select(wanted).slice(start, _BATCH_ROWS)

@@ -57,10 +57,9 @@ class Selection:
 
     def choose_matches(self) -> None:
         """Takes a pattern's files, except metadata, caches and splits that a wildcard names."""
-        if not all(map(names.is_metadata, self._left)):
-            self._skip(filter(names.is_metadata, self._left), "metadata")
-        if not all(map(names.is_cache, self._left)):
-            self._skip(filter(names.is_cache, self._left), _CACHE)
+        for is_extra, reason in ((names.is_metadata, "metadata"), (names.is_cache, _CACHE)):
+            if not all(map(is_extra, self._left)):
+                self._skip(filter(is_extra, self._left), reason)
         splits, doubtful = self._splits_by_name(has_card=False)
         # Otherwise the user has named the file or the split.
         if len(splits) > 1 and (doubtful or len(set(splits.values())) > 1):

@@ -74,21 +74,6 @@ def layout_of(file: DataFile, token_dtype: str = AUTO) -> ShardLayout:
             width uncertain.
     """
     head = file.head()
-    if layout := _header_layout(file, head):
-        return layout
-    index = index_of(file)
-    if index and file.suffix == ".bin":
-        return _megatron_layout(index)
-    if not head:
-        raise IncompleteFileError(file.name, "it is empty", "download it again, or remove it")
-    is_given = token_dtype != AUTO
-    dtype = np.dtype(token_dtype).newbyteorder("<") if is_given else _evident_dtype(file, head)
-    # The size does not give the width of datatrove's ids: half a uint32 shard would pass as uint16.
-    return ShardLayout(dtype, 0, _datatrove_length(index) if index else None)
-
-
-def _header_layout(file: DataFile, head: bytes) -> ShardLayout | None:
-    """Reads the header of a shard, if it has one. Raises like `layout_of`."""
     if head.startswith(b"LITPKDS"):
         raise unreadable(file.name, "is a packed dataset of LitGPT; save its ids as .npy")
     if head.startswith(_NPY_MAGIC):
@@ -99,7 +84,15 @@ def _header_layout(file: DataFile, head: bytes) -> ShardLayout | None:
     if magic in _LLMC_DTYPES:
         (num_tokens,) = struct.unpack_from("<I", head, 8)
         return ShardLayout(np.dtype(_LLMC_DTYPES[magic]), _LLMC_HEADER_BYTES, num_tokens)
-    return None
+    index = index_of(file)
+    if index and file.suffix == ".bin":
+        return _megatron_layout(index)
+    if not head:
+        raise IncompleteFileError(file.name, "it is empty", "download it again, or remove it")
+    is_given = token_dtype != AUTO
+    dtype = np.dtype(token_dtype).newbyteorder("<") if is_given else _evident_dtype(file, head)
+    # The size does not give the width of datatrove's ids: half a uint32 shard would pass as uint16.
+    return ShardLayout(dtype, 0, _datatrove_length(index) if index else None)
 
 
 def _megatron_layout(index: DataFile) -> ShardLayout:

@@ -3,7 +3,7 @@
 import io
 import json
 import math
-from contextlib import closing, nullcontext
+from contextlib import nullcontext
 from dataclasses import replace
 
 import pytest
@@ -86,9 +86,8 @@ def test_trackers_get_each_point_once_and_all_again_after_a_restore(tmp_path, mo
     monkeypatch.setattr(trackers, "check_trackers", lambda _: None)
     monkeypatch.setitem(trackers._OPENERS, "mock", opened)
     first = Curves(losses=CURVES.losses[:2])
-    with closing(trackers.CurveTrackers(["mock"], tmp_path, "run")) as sending:
-        sending.send(first)
-        sending.send(first.with_evaluation(1, 10, {"x": 1}))
-        sending.send(Curves(restored_term=2, losses=CURVES.losses[:1]))
+    restored = Curves(restored_term=2, losses=CURVES.losses[:1])
+    polls = first, first.with_evaluation(1, 10, {"x": 1}), restored
+    trackers.send_curves(polls, ["mock"], tmp_path, "run")
     loss = ["tokens", "train/loss"]
     assert runs == [[(1, loss), (2, loss), (1, ["evaluation/x", "tokens"])], [(1, loss)]]

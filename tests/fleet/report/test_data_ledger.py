@@ -7,6 +7,7 @@ import pytest
 
 from decoupled_diloco.telemetry.records import RoundData
 from diloco_fleet.report.data_ledger import DataLedger, compute_ledger
+from diloco_fleet.report.evidence import Evidence
 from diloco_fleet.report.figures import compute_report
 from diloco_fleet.report.records import parse_metrics
 from diloco_fleet.report.text import summary_lines
@@ -63,7 +64,7 @@ def test_the_report_shows_it_and_a_run_with_shards_has_none():
         }  # fmt: skip
         metrics = parse_metrics({"synchronizer": json.dumps(values) + "\n"})
         assert len(metrics.rounds) == 1
-        report = compute_report(metrics, run_id="r", num_learners=1, settings={})
+        report = compute_report(Evidence(metrics, num_learners=1, run_id="r"))
         return "\n".join(summary_lines(report))
 
     totals = {"length": 10, "issued": 15, "merged": 4, "leased": 11, "free": 0, "returned": 2}
@@ -110,5 +111,7 @@ def test_leased_samples_stay_open_until_a_budget_is_spent(run, outcome, num_open
     round_ = committed(1.0, 1, "0", "0", data=totals | {"ranges": [[0, 0, 4]]})
     metrics = metrics_of(synchronizer=[round_])
     settings = {"run": run}
-    report = compute_report(metrics, run_id="r", num_learners=1, settings=settings, outcome=outcome)
+    report = compute_report(
+        Evidence(metrics, num_learners=1, run_id="r", settings=settings, outcome=outcome)
+    )
     assert (report.data.open, report.data.spare) == (num_open, 11 - num_open)

@@ -16,6 +16,7 @@ from decoupled_diloco.telemetry import blocks, journal, summary
 from decoupled_diloco.telemetry.journal import Journal
 from decoupled_diloco.telemetry.segments import segments_of
 from diloco_fleet.report import records
+from diloco_fleet.report.evidence import Evidence
 from diloco_fleet.report.figures import Report, compute_report, step_losses, training_losses
 from diloco_fleet.report.plots import loss_curve
 from diloco_fleet.report.records import last_round, last_step, read_metrics
@@ -90,7 +91,7 @@ def wait_for_folding() -> None:
 
 
 def report_of(folder: Path, max_lines: int | None = None) -> Report:
-    return compute_report(read_metrics(folder, max_lines), run_id="r", num_learners=2, settings={})
+    return compute_report(Evidence(read_metrics(folder, max_lines), num_learners=2, run_id="r"))
 
 
 def rounded(report: Report) -> Any:

@@ -1,5 +1,6 @@
 """The report, from metrics written by hand."""
 
+import dataclasses
 import json
 from pathlib import Path
 from typing import Any
@@ -7,13 +8,10 @@ from typing import Any
 import pytest
 
 from decoupled_diloco.telemetry.stepping import stepping_intervals
+from diloco_fleet.report.evidence import Evidence
 from diloco_fleet.report.figures import compute_report, measure_stepping, percentile
 from diloco_fleet.report.plots import draw_losses, save_figure
-from diloco_fleet.report.records import (
-    last_round,
-    parse_metrics,
-    read_metrics,
-)
+from diloco_fleet.report.records import last_round, parse_metrics, read_metrics
 from diloco_fleet.report.text import markdown, summary_lines, write_report
 from diloco_fleet.run_files import RunFiles
 from tests.support.fleet.journals import committed, mark, report_of, step, steps, text, undisturbed
@@ -234,8 +232,11 @@ def test_report_files_and_picture(tmp_path: Path) -> None:
     for name, content in texts.items():
         files.metrics_of(name).write_text(content)
     metrics = read_metrics(files.metrics)
-    report = compute_report(
-        metrics, run_id="r", num_learners=2, settings={"run": {"quorum": 1}}, sample="The end"
+    report = dataclasses.replace(
+        compute_report(
+            Evidence(metrics, num_learners=2, run_id="r", settings={"run": {"quorum": 1}})
+        ),
+        sample="The end",
     )
     write_report(files.report, report)
     save_figure(draw_losses(metrics, "r"), tmp_path / "loss.png")

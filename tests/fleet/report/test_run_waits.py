@@ -3,6 +3,7 @@
 import json
 
 from decoupled_diloco.telemetry.waits import WaitTime
+from diloco_fleet.report.evidence import Evidence
 from diloco_fleet.report.figures import compute_report, wait_times
 from diloco_fleet.report.records import parse_metrics
 from diloco_fleet.report.text import markdown, summary_lines
@@ -88,9 +89,9 @@ def test_pause_of_the_leader_counts_in_full_although_it_is_logged_afterwards() -
 def test_report_lists_the_waits() -> None:
     lines = [wait(10.0, "round 5", "quorum", "a|b\nc"), wait(70.0, "round 5", "")]
     metrics = parse_metrics({"synchronizer-1": "".join(json.dumps(x) + "\n" for x in lines)})
-    report = compute_report(metrics, run_id="r", num_learners=1, settings={})
+    report = compute_report(Evidence(metrics, num_learners=1, run_id="r"))
     assert r"| `quorum` | 1 | 60 s | 60 s | a\|b c |" in markdown(report)
     assert any(line.split() == ["merging", "waited", "60", "s", "for", "quorum"]
                for line in summary_lines(report))  # fmt: skip
-    undisturbed = compute_report(parse_metrics({}), run_id="r", num_learners=1, settings={})
+    undisturbed = compute_report(Evidence(parse_metrics({}), num_learners=1, run_id="r"))
     assert "Merging waited" not in markdown(undisturbed)

@@ -9,9 +9,8 @@ from diloco_fleet.chaos.scenario import Hypothesis
 from diloco_fleet.chaos.scenario_file import load_scenario
 from diloco_fleet.chaos.schedule import draw_schedule
 from diloco_fleet.report.text import markdown, summary_lines
-from diloco_fleet.view.live import Scene
+from diloco_fleet.view.live import Scene, WarningFeed
 from diloco_fleet.view.screen import note_lines
-from diloco_fleet.view.warning_lines import WarningFeed
 from tests.support.fleet.journals import metrics_of, report_from, warning
 
 FAULT = {"kind": "fault", "time": 25, "text": "merging paused for 80 s at global step 20"}

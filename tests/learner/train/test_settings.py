@@ -20,8 +20,7 @@ from learner_client.train.device import compute_precision, resolve_device
 from learner_client.train.model import build_model, token_loss
 from learner_client.train.model_config import ModelConfig
 from learner_client.train.optimizer import build_optimizer, learning_rate_at, set_learning_rate
-from learner_client.train.presets import PRESETS
-from learner_client.train.settings import TrainSettings
+from learner_client.train.settings import PRESETS, TrainSettings
 from tests.support.learner.presets import preset_config
 
 

@@ -3,6 +3,7 @@
 import json
 from typing import Any
 
+from diloco_fleet.report.evidence import Evidence
 from diloco_fleet.report.figures import Report, compute_report
 from diloco_fleet.report.records import parse_metrics
 
@@ -44,7 +45,12 @@ def steps(first: float, last: int, every: float = 1.0, **values: Any) -> list[di
 
 def report_of(files: dict[str, str], num_learners: int = 2) -> Report:
     return compute_report(
-        parse_metrics(files), run_id="r", num_learners=num_learners, settings={"run": {"quorum": 1}}
+        Evidence(
+            parse_metrics(files),
+            num_learners=num_learners,
+            run_id="r",
+            settings={"run": {"quorum": 1}},
+        )
     )
 
 
@@ -78,7 +84,7 @@ def metrics_of(**journals):
 def report_from(settings=None, **journals):
     """Like `report_of`, for one learner and for journals that are given as lists of records."""
     metrics = metrics_of(**journals)
-    return compute_report(metrics, run_id="run", num_learners=1, settings=settings or {})
+    return compute_report(Evidence(metrics, num_learners=1, run_id="run", settings=settings or {}))
 
 
 def warning(reason, subject, kind="warning"):

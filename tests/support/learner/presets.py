@@ -3,7 +3,7 @@
 from dataclasses import asdict
 
 from learner_client.train.model_config import ModelConfig
-from learner_client.train.presets import preset_named
+from learner_client.train.settings import preset_named
 
 
 def preset_config(preset: str, *, vocab_size: int, sequence_length: int) -> ModelConfig:
