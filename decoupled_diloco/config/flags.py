@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final
 
 import click
@@ -115,3 +116,7 @@ def _show_all(ctx: click.Context, _option: click.Parameter, is_given: bool) -> N
         ctx.meta[_SHOWS_ALL] = True
         click.echo(ctx.get_help())
         ctx.exit()
+
+
+text_option: Final = partial(click.option, default="", show_default=False)
+"""Like ``click.option``, for a text that is empty unless it is given."""

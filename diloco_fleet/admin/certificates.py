@@ -290,15 +290,13 @@ class CertificateFolder:
     @contextlib.contextmanager
     def _locked(self) -> Iterator[None]:
         """Locks the folder, so that concurrent writers cannot mix up keys and certificates."""
-        with storage_errors(self._root, "locking"):
-            self._make_folder(self._root)
-            descriptor = os.open(self._root, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-        try:
+        with contextlib.ExitStack() as stack:
             with storage_errors(self._root, "locking"):
+                self._make_folder(self._root)
+                descriptor = os.open(self._root, os.O_RDONLY | os.O_DIRECTORY)
+                stack.callback(os.close, descriptor)
                 fcntl.flock(descriptor, fcntl.LOCK_EX)
             yield
-        finally:
-            os.close(descriptor)
 
     def _make_folder(self, folder: Path) -> None:
         """Creates a folder that only its owner can write to, regardless of the umask."""

@@ -5,7 +5,7 @@ import threading
 import time
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from typing import Final, Self
 
 import grpc
@@ -13,13 +13,13 @@ import grpc
 from decoupled_diloco.compat.wire import is_older_status, too_old
 from decoupled_diloco.config.spellings import DAY_S
 from decoupled_diloco.errors import DilocoError, Reason
-from decoupled_diloco.layout import Strategy, build_layout
+from decoupled_diloco.layout import Layout, Strategy, build_layout
 from decoupled_diloco.rpc.channel import check_target, error_from_rpc, open_blocking_channel
 from decoupled_diloco.rpc.tensor_lists import unpacked
 from decoupled_diloco.rpc.wire import run_request, tensors_from
 from decoupled_diloco.security.credentials import PLAINTEXT, Security
 from decoupled_diloco.security.handshake import Examiner
-from decoupled_diloco.v1 import admin_pb2, admin_pb2_grpc
+from decoupled_diloco.v1 import admin_pb2, admin_pb2_grpc, types_pb2
 
 INTERVAL_S: Final = 1.0
 _DEADLINE_S: Final = 3.0
@@ -39,21 +39,8 @@ LEADING: Final = "leading"
 """Role of a synchronizer that leads."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Layout:
-    """Size of the model and of its layout.
-
-    Attributes:
-        num_parameters: trainable parameters, tied ones once.
-        num_fragments: fragments, P.
-        sync_interval: H, which the first join settles along with the layout.
-        codecs: of pushes and of updates, which that join may replace too.
-    """
-
-    num_parameters: int
-    num_fragments: int
-    sync_interval: int = field(default=0, compare=False)
-    codecs: tuple[str, str] = field(default=("", ""), compare=False)
+Settled = tuple[Layout, types_pb2.RunSettings]
+"""The layout, and the settings with H and the codecs, which the first join settles with it."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -99,8 +86,8 @@ class Snapshot:
 
     status: admin_pb2.GetStatusResponse | None = None
     away_s: float = 0.0
-    layout: Layout | None = None
-    synchronizers: tuple[Seen, ...] = ()
+    layout: Settled | None = None
+    synchronizers: Sequence[Seen] = ()
 
     @property
     def leader(self) -> str | None:
@@ -198,8 +185,8 @@ class StatusClient:
         assert best is not None, "look() raises unless a synchronizer answered"
         return best
 
-    def layout(self) -> Layout | None:
-        """Returns the layout, or None before the first learner has joined.
+    def layout(self) -> Settled | None:
+        """Returns the layout with its settings, or None before the first learner has joined.
 
         Raises:
             DilocoError: UNAVAILABLE.
@@ -214,12 +201,7 @@ class StatusClient:
             num_fragments=run.settings.num_fragments,
             overlap=run.settings.overlap,
         )
-        return Layout(
-            num_parameters=sum(math.prod(tensor.shape) for tensor in run.tensors),
-            num_fragments=built.num_fragments,
-            sync_interval=run.settings.sync_interval,
-            codecs=(run.settings.codec_up, run.settings.codec_down),
-        )
+        return built, run.settings
 
     def run(self) -> admin_pb2.GetRunResponse:
         """Returns the run's settings and tensors. Only a leader answers.

@@ -10,6 +10,7 @@ from typing import Any, Final
 
 import click
 
+from decoupled_diloco.config.flags import text_option
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.layout import MAX_SHARDS
 from decoupled_diloco.security.certificates import AUTHORITY_DAYS, AUTHORITY_NAME
@@ -30,10 +31,8 @@ _dir_option: Final = click.option(
     help="folder for the CA and everything it issues",
 )  # fmt: skip
 
-_run_option: Final = click.option(
+_run_option: Final = text_option(
     "--run-id",
-    default="",
-    show_default=False,
     help="the only run that accepts the certificates [default: any]",
 )
 

@@ -2,15 +2,14 @@
 
 import click
 
+from decoupled_diloco.config.flags import text_option
 from diloco_fleet.admin.operator_client import open_operator
 from diloco_fleet.admin.target import RUN_HELP, fleet_options
 
 
 @click.command(epilog=RUN_HELP)
 @click.argument("learner")
-@click.option(
-    "--reason", default="", show_default=False, help="reason to write to the learner's log"
-)
+@text_option("--reason", help="reason to write to the learner's log")
 @fleet_options
 def command(learner: str, reason: str, **fleet: object) -> None:
     """Ask a learner to finish its step and leave.

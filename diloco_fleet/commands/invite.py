@@ -8,7 +8,7 @@ from typing import Any
 import click
 import grpc
 
-from decoupled_diloco.config.flags import ADDRESSES
+from decoupled_diloco.config.flags import ADDRESSES, text_option
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.rpc.channel import ADMIN_DEADLINE_S
 from decoupled_diloco.security.authority import open_authority
@@ -34,11 +34,9 @@ from learner_client.config.addresses import read_addresses
     help="comma-separated host:port at which sites reach the synchronizers [default: as they "
     "advertise]",
 )
-@click.option(
+@text_option(
     "--relay",
     metavar="SITE",
-    default="",
-    show_default=False,
     help="admit this site's relay, and no learner",
 )
 @click.option("--host", "hosts", multiple=True, help="name or address of that relay; repeatable")
@@ -47,10 +45,8 @@ from learner_client.config.addresses import read_addresses
     type=click.Path(path_type=Path),
     help="sign with this folder's ca.key instead of asking the hub; needs --hub and --run-id",
 )
-@click.option(
+@text_option(
     "--run-id",
-    default="",
-    show_default=False,
     help="with --authority, the run that the code admits to",
 )
 @fleet_options

@@ -12,6 +12,7 @@ from typing import Final
 import click
 
 from decoupled_diloco import fault_points
+from decoupled_diloco.config.flags import text_option
 from decoupled_diloco.config.loading import click_options, load_settings
 from decoupled_diloco.errors import UsageError
 from decoupled_diloco.rpc.enrollment import Enrollment
@@ -50,10 +51,8 @@ def _addresses(flag: str, text: str) -> tuple[str, ...]:
     envvar="DILOCO_JOIN_CODE",
     help="code from `diloco invite --relay SITE`, or a file with it, instead of TLS files",
 )
-@click.option(
+@text_option(
     "--run-id",
-    default="",
-    show_default=False,
     help="id of the run to serve [default: whichever is served]",
 )
 @click.option("--address", help=f"host:port to listen on [default: {_DEFAULTS['address']}]")

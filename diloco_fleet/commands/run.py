@@ -404,10 +404,11 @@ def _supervise(resolved: Resolved, plan: Plan, screen: Screen, journal: FleetJou
     def tick() -> None:
         nonlocal has_layout, has_round
         snapshot = poller.snapshot()
-        if not has_layout and (layout := snapshot.layout) is not None:
+        if not has_layout and snapshot.layout is not None:
             has_layout = True
+            layout, settled = snapshot.layout
             sizes = {"num_parameters": layout.num_parameters, "num_fragments": layout.num_fragments}
-            journal.record("layout", describe_layout(layout, resolved.run.value), **sizes)
+            journal.record("layout", describe_layout(layout, settled, resolved.run.value), **sizes)
         if not has_round and snapshot.status is not None and snapshot.status.global_step:
             has_round = True
             _complete_config(files, resolved, screen)

@@ -13,22 +13,17 @@ from typing import Final, NamedTuple
 import grpc
 
 from decoupled_diloco.errors import DilocoError
-from decoupled_diloco.rpc.channel import (
-    ADMIN_DEADLINE_S,
-    Address,
-    error_from_rpc,
-    open_blocking_channel,
-)
+from decoupled_diloco.rpc.channel import ADMIN_DEADLINE_S, Address
 from decoupled_diloco.rpc.tensor_lists import unpacked
 from decoupled_diloco.rpc.wire import malformed, run_request
 from decoupled_diloco.security.credentials import Security
-from decoupled_diloco.security.handshake import Examiner
 from decoupled_diloco.security.identity import STATUS_READERS
 from decoupled_diloco.v1 import admin_pb2
 from decoupled_diloco.v1.admin_pb2_grpc import AdminServiceStub
 from decoupled_diloco.v1.probe_pb2 import ProbeRequest, ProbeResponse
 from decoupled_diloco.v1.probe_pb2_grpc import ProbeServiceStub
 from decoupled_diloco.v1.types_pb2 import Chunk
+from diloco_fleet.admin.status import Link
 
 NUM_PINGS: Final = 7
 MESSAGE_BYTES: Final = 256 << 10
@@ -139,12 +134,11 @@ class Client:
 
     @contextmanager
     def _channel(self) -> Iterator[grpc.Channel]:
-        try:
-            with open_blocking_channel(self.address, "doctor", self.security) as channel:
-                yield channel
-        except grpc.RpcError as error:
-            failure = error_from_rpc(error)  # type: ignore[arg-type] # a failed call, too
-            raise Examiner(self.address, self.security).explain_now(failure) from error
+        with Link(str(self.address), self.security, "doctor") as link:
+            try:
+                yield link.channel
+            except grpc.RpcError as error:
+                raise link.explain(error) from error
 
 
 def _next(answers: Iterator[ProbeResponse]) -> ProbeResponse:

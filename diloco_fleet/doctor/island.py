@@ -223,7 +223,8 @@ def _run_ranks(meeting: Meeting, slots: Sequence[rank.Slot], folder: Path) -> _O
             if any(codes.values()) or None not in codes.values() or is_late or meeting.has_given_up:
                 break
             time.sleep(POLL_S)
-    lines = {x: _last_line(folder / f"out-{x}") for x in codes}
+    outputs = {x: (folder / f"out-{x}").read_text(errors="replace").strip() for x in codes}
+    lines = {x: output.rpartition("\n")[2] for x, output in outputs.items()}
     log = "\n".join(x.read_text(errors="replace") for x in folder.glob("nccl-*"))
     if set(codes.values()) == {0}:
         return _Outcome(max(map(float, lines.values())), "", read_transport(log))
@@ -231,10 +232,6 @@ def _run_ranks(meeting: Meeting, slots: Sequence[rank.Slot], folder: Path) -> _O
     failures = [f"rank {x} ended with code {code}: {lines[x]}" for x, code in codes.items() if code]
     failures += [f"rank {slots[0].rank}'s node did not finish within {_RANKS_S:g} s"] * is_late
     return _Outcome(None, failures[0] if failures else "", read_transport(log))
-
-
-def _last_line(path: Path) -> str:
-    return path.read_text(errors="replace").strip().rpartition("\n")[2]
 
 
 def _judge_collective(outcomes: Sequence[_Outcome], num_ranks: int, device: str) -> Finding:

@@ -50,20 +50,20 @@ def find_stop(files: RunFiles) -> Stop | None:
 
 def is_complete(files: RunFiles, run: RunSettings) -> bool:
     """Whether a synchronizer has committed the last global step."""
+    return 0 < (run.total_tokens or run.total_global_steps) <= _reached(files, run)
+
+
+def _reached(files: RunFiles, run: RunSettings) -> int:
+    """Returns how far a run has come, in the unit of its length."""
     if run.total_tokens:
-        return run.total_tokens <= tokens_at_completion(files.metrics)
-    newest = last_round(files.metrics)
-    return newest is not None and 0 < run.total_global_steps <= newest.global_step
+        return tokens_at_completion(files.metrics)
+    return newest.global_step if (newest := last_round(files.metrics)) else 0
 
 
 def describe_completion(files: RunFiles, run: RunSettings, command: Sequence[str]) -> str:
     """Says that a complete run trains nothing. Call it before its settings are written anew."""
-    if run.total_tokens:
-        end = f"{tokens_at_completion(files.metrics):,} tokens"
-    else:
-        newest = last_round(files.metrics)
-        assert newest is not None, "complete"
-        end = f"global step {newest.global_step}"
+    reached = _reached(files, run)
+    end = f"{reached:,} tokens" if run.total_tokens else f"global step {reached}"
     text = f"{files.root} is already complete at {end}: nothing is trained, and its model stays"
     before = stored_fleet(files.config).command
     if before and before != tuple(command):

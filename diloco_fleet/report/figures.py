@@ -7,7 +7,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import accumulate, pairwise
-from typing import Any, NamedTuple
+from typing import Any
 
 from decoupled_diloco.telemetry.blocks import RoundBlock, StepBlock
 from decoupled_diloco.telemetry.records import Evaluation, SiteTotals
@@ -65,21 +65,7 @@ def site_figures(metrics: RunMetrics) -> tuple[SiteFigures, ...]:
     )
 
 
-class Stepping(NamedTuple):
-    """How much of the time was spent on inner steps.
-
-    Attributes:
-        window_s: length of the window.
-        goodput: the learners' total time in inner steps, over planned learners times ``window_s``.
-        uptime: share of the window in which at least one learner was stepping.
-    """
-
-    window_s: float
-    goodput: float
-    uptime: float
-
-
-def measure_stepping(metrics: RunMetrics, num_learners: int) -> Stepping | None:
+def _measure_stepping(metrics: RunMetrics, num_learners: int) -> tuple[float, float, float] | None:
     """Computes goodput and uptime of ``num_learners`` planned learners (paper section 3.3).
 
     The window runs from the start of the fleet's first inner step to the last committed round. A
@@ -89,7 +75,7 @@ def measure_stepping(metrics: RunMetrics, num_learners: int) -> Stepping | None:
     but not the uptime.
 
     Returns:
-        The figures; None where no learner stepped before a committed round.
+        The window's length, the goodput and the uptime; None if no step preceded a round.
     """
     intervals = [_intervals(metrics, learner) for learner in metrics.learners]
     window_s = covered_s = 0.0
@@ -102,7 +88,7 @@ def measure_stepping(metrics: RunMetrics, num_learners: int) -> Stepping | None:
     if window_s <= 0.0:
         return None
     goodput = max(stepping_s, 0.0) / (num_learners * window_s)
-    return Stepping(window_s, goodput, covered_s / window_s)
+    return window_s, goodput, covered_s / window_s
 
 
 def _intervals(metrics: RunMetrics, learner: str) -> list[Interval]:
@@ -213,9 +199,9 @@ class Report:
         rounds: committed rounds on the final lineage, also one whose leader died between
             persisting it and writing its line.
         rounds_lost: see ``lineage.count_lost_rounds``.
-        goodput: see `measure_stepping`.
-        uptime: see `measure_stepping`.
-        window_s: length of the window of goodput and uptime, seconds.
+        goodput: the learners' total time in inner steps, over planned learners times ``window_s``.
+        uptime: share of the window in which at least one learner was stepping.
+        window_s: length of the window of goodput and uptime, seconds; see `_measure_stepping`.
         participation: contributors over live learners, both summed over the rounds; a contributor
             that died before the round was merged counts as live.
         measured_h: inner steps between two merges of one fragment, mean over contributions.
@@ -328,7 +314,7 @@ class Report:
 def compute_report(run: Evidence) -> Report:
     """Computes every figure of a run. Those of a user's own model are for `report_on` to add."""
     metrics = run.metrics
-    window_s, goodput, uptime = measure_stepping(metrics, run.num_learners) or (None, None, None)
+    window_s, goodput, uptime = _measure_stepping(metrics, run.num_learners) or (None, None, None)
     rounds = final_blocks(metrics.round_blocks, leaderships(metrics))
     contributions = _totals(x.contributions for x in rounds)
     num_live = sum(x.num_live for x in rounds)

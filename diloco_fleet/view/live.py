@@ -14,7 +14,7 @@ from decoupled_diloco.config.fields import with_unit
 from decoupled_diloco.config.spellings import TOKENS
 from decoupled_diloco.v1 import admin_pb2
 from decoupled_diloco.values.curves import rank_name
-from diloco_fleet.admin.status import LEADING, Seen, duration, find_leader, wait_text
+from diloco_fleet.admin.status import LEADING, Seen, Snapshot, duration, find_leader, wait_text
 from diloco_fleet.report.data_ledger import is_stream, source_label
 from diloco_fleet.run_files import FleetFile
 from diloco_fleet.view.learner_table import LearnerTable, literal, natural, size
@@ -44,27 +44,21 @@ _MAX_WARNINGS: Final = 5
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Scene:
-    """Everything that a view shows.
+class Scene(Snapshot):
+    """Everything that a view shows: the synchronizers' answers, and what else is known.
 
     Attributes:
         run_id: id of the run.
         address: comma-separated host:port of the synchronizers.
         phase: the supervisor's phase; empty if unknown.
-        status: the synchronizer's last answer; None before the first.
-        away_s: how long the synchronizer has not answered; 0 while it does.
         processes: state of every process as the supervisor sees it, with its restarts.
-        synchronizers: every synchronizer as it last answered.
         pages: URL of each synchronizer's status page.
     """
 
     run_id: str
     address: str
     phase: str = ""
-    status: admin_pb2.GetStatusResponse | None = None
-    away_s: float = 0.0
     processes: Mapping[str, tuple[str, int]] = field(default_factory=dict)
-    synchronizers: Sequence[Seen] = ()
     pages: Sequence[str] = ()
 
     @property

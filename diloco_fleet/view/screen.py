@@ -9,9 +9,11 @@ from typing import Final
 from rich.console import Console
 from rich.live import Live
 
+from decoupled_diloco.layout import Layout
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.text import printable
-from diloco_fleet.admin.status import Layout, Snapshot, duration, wait_text
+from decoupled_diloco.v1 import types_pb2
+from diloco_fleet.admin.status import Snapshot, duration, wait_text
 from diloco_fleet.admin.target import Target
 from diloco_fleet.run_files import FleetFile
 from diloco_fleet.view.learner_table import HAS_LEFT
@@ -147,17 +149,17 @@ def _join(parts: list[str]) -> str:
     return " | ".join(filter(None, parts))
 
 
-def describe_layout(layout: Layout, planned: RunSettings) -> str:
+def describe_layout(layout: Layout, settled: types_pb2.RunSettings, planned: RunSettings) -> str:
     """Returns the model's size and H, and what the first join has changed along with H."""
     text = (
         f"the model has {layout.num_parameters:,} parameters in {layout.num_fragments} "
-        f"fragments, each merged every H = {layout.sync_interval} inner steps"
+        f"fragments, each merged every H = {settled.sync_interval} inner steps"
     )
-    if layout.sync_interval == planned.sync_interval:
+    if settled.sync_interval == planned.sync_interval:
         return text
     text += f" instead of {planned.sync_interval}"
-    if layout.codecs != (planned.codec_up, planned.codec_down):
-        text += ", with {} up and {} down".format(*layout.codecs)
+    if (settled.codec_up, settled.codec_down) != (planned.codec_up, planned.codec_down):
+        text += f", with {settled.codec_up} up and {settled.codec_down} down"
     return f"{text}; the synchronizer's log says why"
 
 

@@ -19,6 +19,7 @@ from dataclasses import astuple, dataclass
 from pathlib import Path
 from typing import Any, Final
 
+import msgspec
 import numpy as np
 import numpy.typing as npt
 
@@ -320,23 +321,20 @@ def open_corpus(
 
 
 def _index_of(folder: Path, info: CorpusInfo) -> ShardIndex | None:
-    try:
-        return ShardIndex.load(folder) if info.format_version == INDEXED else None
-    except OSError as error:
-        raise _missing(folder, INDEX_FILE) from error
-    except ValueError as error:
-        raise _damaged(folder, f"{INDEX_FILE} is not a list of shards") from error
+    with _required(folder, INDEX_FILE):
+        try:
+            return ShardIndex.load(folder) if info.format_version == INDEXED else None
+        except (ValueError, TypeError, KeyError, RecursionError, msgspec.ValidationError) as error:
+            raise _damaged(folder, f"{INDEX_FILE} is not a list of shards") from error
 
 
 def _mapped(folder: Path, name: str, dtype: str, count: int) -> Tokens:
-    try:
-        size = (folder / name).stat().st_size
-    except OSError as error:
-        raise _missing(folder, name) from error
+    with _required(folder, name) as path:
+        size = path.stat().st_size
     if size != count * DTYPES[dtype].itemsize:
         raise _damaged(folder, f"{name} has {size} bytes where {count} tokens are recorded")
-    with storage_errors(folder / name, "reading"):
-        return np.memmap(folder / name, dtype=DTYPES[dtype], mode="r")
+    with storage_errors(path, "reading"):
+        return np.memmap(path, dtype=DTYPES[dtype], mode="r")
 
 
 def describe_sources(folder: Path, info: CorpusInfo) -> list[str]:
@@ -357,10 +355,8 @@ def describe_sources(folder: Path, info: CorpusInfo) -> list[str]:
 
 def read_info(folder: Path) -> CorpusInfo:
     """Reads ``corpus.json`` without verifying the tokens. Raises like `open_corpus`."""
-    try:
-        return parse_info((folder / INFO_FILE).read_bytes(), folder)
-    except OSError as error:
-        raise _missing(folder, INFO_FILE) from error
+    with _required(folder, INFO_FILE) as path:
+        return parse_info(path.read_bytes(), folder)
 
 
 def parse_info(content: bytes, folder: Path | str) -> CorpusInfo:
@@ -377,11 +373,14 @@ def parse_info(content: bytes, folder: Path | str) -> CorpusInfo:
     return info
 
 
-def _missing(folder: Path, name: str) -> UsageError:
-    return UsageError(
-        Reason.DATA_MISSING,
-        f"{folder} is not a corpus: {name} is missing; give the run's corpus folder",
-    )
+@contextmanager
+def _required(folder: Path, name: str) -> Iterator[Path]:
+    """Yields the path of a file that every such corpus has."""
+    try:
+        yield folder / name
+    except OSError as error:
+        why = f"{folder} is not a corpus: {name} is missing; give the run's corpus folder"
+        raise UsageError(Reason.DATA_MISSING, why) from error
 
 
 def _damaged(folder: Path | str, why: str) -> UsageError:

@@ -64,7 +64,7 @@ class ShardedBatches:
             )
         num_all = self.corpus.info.num_samples(self.sequence_length)
         if num_all < self.num_shards * self.batch_size:
-            raise _too_short(self.corpus, self.sequence_length, self.batch_size, self.num_shards)
+            raise UsageError(Reason.DATA_EMPTY, self._describe_shortage(num_all))
         self.num_windows = len(range(self.shard, num_all, self.num_shards))
         self._epoch_order = functools.lru_cache(1)(self._shuffle)
         self._window_at: Callable[[int], int] = self._packed_window_at
@@ -98,23 +98,19 @@ class ShardedBatches:
         generator = np.random.Generator(np.random.PCG64([self.seed, self.shard, epoch]))
         return generator.permutation(self.num_windows)
 
-
-def _too_short(corpus: Corpus, length: int, batch_size: int, num_shards: int) -> UsageError:
-    """Returns the error for a corpus in which some shard has no full batch."""
-    num_all = corpus.info.num_samples(length)
-    if corpus.info.images:
-        return UsageError(
-            Reason.DATA_EMPTY,
-            f"{num_all} training images do not give each of {num_shards} learners a batch of "
-            f"{batch_size}: give more images, or fewer learners, or a smaller batch_size",
+    def _describe_shortage(self, num_all: int) -> str:
+        num_shards, size, length = self.num_shards, self.batch_size, self.sequence_length
+        if self.corpus.info.images:
+            return (
+                f"{num_all} training images do not give each of {num_shards} learners a batch of "
+                f"{size}: give more images, or fewer learners, or a smaller batch_size"
+            )
+        return (
+            f"the corpus is too short: {len(self.corpus.train)} training tokens give a data shard "
+            f"{num_all // num_shards} sequences of {length}, one batch takes {size}; "
+            f"{num_shards} learners need {num_shards * size * length + 1} tokens: give more "
+            "text, or fewer learners, or a smaller batch_size or sequence_length"
         )
-    return UsageError(
-        Reason.DATA_EMPTY,
-        f"the corpus is too short: {len(corpus.train)} training tokens give a data shard "
-        f"{num_all // num_shards} sequences of {length}, one batch takes {batch_size}; "
-        f"{num_shards} learners need {num_shards * batch_size * length + 1} tokens: give more "
-        "text, or fewer learners, or a smaller batch_size or sequence_length",
-    )
 
 
 def leased_batches(

@@ -21,7 +21,6 @@ from decoupled_diloco.errors import EXIT_OK, EXIT_TERMINATED, DilocoError, Reaso
 from decoupled_diloco.security.settings import SecuritySettings
 from decoupled_diloco.storage import objects
 from decoupled_diloco.telemetry.journal import Journal
-from decoupled_diloco.v1 import admin_pb2
 from decoupled_diloco.values.urls import Url
 from learner_client.config.addresses import read_addresses
 from learner_client.config.settings import EvaluatorSettings
@@ -236,8 +235,12 @@ async def _wait_for_end(settings: EvaluatorSettings, stop: StopRequest) -> bool:
     give_up = None
     try:
         while not stop.is_set():
-            for status in await asyncio.gather(*map(_status, transports)):
-                if status is not None and status.state == "complete":
+            calls = (transport.get_status() for transport in transports)
+            for status in await asyncio.gather(*calls, return_exceptions=True):
+                if isinstance(status, BaseException):
+                    if not isinstance(status, DilocoError) or is_fatal(status):
+                        raise status
+                elif status.role in {"", "leading"} and status.state == "complete":
                     give_up = give_up or time.monotonic() + _LAST_BUFFERS_S
                     is_training = any(x.state in {"joined", "live"} for x in status.learners)
                     if not is_training or time.monotonic() >= give_up:
@@ -247,17 +250,6 @@ async def _wait_for_end(settings: EvaluatorSettings, stop: StopRequest) -> bool:
     finally:
         for transport in transports:
             await transport.aclose()
-
-
-async def _status(transport: GrpcTransport) -> admin_pb2.GetStatusResponse | None:
-    """Returns the status of a leader; None for a standby or an unreachable synchronizer."""
-    try:
-        status = await transport.get_status()
-    except DilocoError as error:
-        if is_fatal(error):
-            raise
-        return None
-    return status if status.role in {"", "leading"} else None
 
 
 def run_evaluator(settings: EvaluatorSettings, stop: StopRequest) -> int:
@@ -275,9 +267,7 @@ def run_evaluator(settings: EvaluatorSettings, stop: StopRequest) -> int:
     # A one-off export may run beside the evaluator, and each journal needs a single writer.
     name = "export" if settings.once else "evaluator"
     path = settings.run_dir / "metrics" / f"{name}.jsonl"
-    seed_known = presence.exists(path) and '"kind": "evaluation"' in path.read_text(
-        errors="replace"
-    )
+    seed_known = presence.exists(path) and b'"kind": "evaluation"' in path.read_bytes()
     with closing(Journal(path)) as metrics:
         metrics.write("start", pid=os.getpid())
         run = wait_for_settings(

@@ -56,21 +56,6 @@ def format_of(file: DataFile, text_field: str) -> Format:
     """
     file_format = BY_SUFFIX.get(file.suffix, Format.TEXT)
     head = file.head()
-    _refuse_substitutes(file, head)
-    text = head.decode(encoding_of(head), errors="replace")
-    has_field = rf'\s*\[?\s*\{{(?=\s*")(?:[^\n]*|[^{{}}]*)"{re.escape(text_field)}"\s*:'
-    if file_format is Format.TEXT and re.match(rf'{has_field}|\{{"[^\n]*\}}\s*\n\{{"', text):
-        raise unreadable(file.name, "holds JSON records; give it the suffix .jsonl")
-    if file_format is Format.TOKENS:
-        # Token ids contain zero bytes: small ids are the frequent ones.
-        is_text = head and not _CONTROL_CHARACTER.search(head) and "\ufffd" not in text[:-1]
-        if (is_text and not index_of(file)) or head.startswith(_TABLE_MAGIC):
-            remedy = "download it again, or correct its suffix"
-            raise IncompleteFileError(file.name, "it does not hold token ids", remedy)
-    return file_format
-
-
-def _refuse_substitutes(file: DataFile, head: bytes) -> None:
     if head.startswith(b"version https://git-lfs.github.com/spec/"):
         raise IncompleteFileError(file.name, "it is a Git LFS pointer", "run `git lfs pull`")
     if _ARCHIVE.match(head):
@@ -82,3 +67,14 @@ def _refuse_substitutes(file: DataFile, head: bytes) -> None:
         raise unreadable(
             file.name, "is a web page; use the URL of the raw file, or end a folder's URL with /"
         )
+    text = head.decode(encoding_of(head), errors="replace")
+    has_field = rf'\s*\[?\s*\{{(?=\s*")(?:[^\n]*|[^{{}}]*)"{re.escape(text_field)}"\s*:'
+    if file_format is Format.TEXT and re.match(rf'{has_field}|\{{"[^\n]*\}}\s*\n\{{"', text):
+        raise unreadable(file.name, "holds JSON records; give it the suffix .jsonl")
+    if file_format is Format.TOKENS:
+        # Token ids contain zero bytes: small ids are the frequent ones.
+        is_text = head and not _CONTROL_CHARACTER.search(head) and "\ufffd" not in text[:-1]
+        if (is_text and not index_of(file)) or head.startswith(_TABLE_MAGIC):
+            remedy = "download it again, or correct its suffix"
+            raise IncompleteFileError(file.name, "it does not hold token ids", remedy)
+    return file_format

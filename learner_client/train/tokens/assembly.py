@@ -61,7 +61,10 @@ def assemble(
         trained, held_out = (_read_ranges(shards, scratch, x) for x in _spread(total, count))
         num_tokens = _write_ids(folder / TRAIN_FILE, trained, dtype)
     if plan.held_out:
-        held_out = _sample([x.shard for x in parts[len(train) :]], scratch)
+        shards = [x.shard for x in parts[len(train) :]]
+        if (total := sum(x.num_tokens for x in shards)) < 2:
+            raise UsageError(Reason.DATA_EMPTY, "held_out_data has no text; give other files")
+        held_out = _read_ranges(shards, scratch, _spread(total, min(total, _MAX_HELD_OUT))[1])
     return num_tokens, _write_ids(folder / HELD_OUT_FILE, held_out, dtype)
 
 
@@ -75,13 +78,6 @@ def _by_source(
             f"source {min(empty) + 1} has a weight, but no tokens of its own; leave it out",
         )
     return (shards, shares) if shares else ([dataclasses.replace(x, source=0) for x in shards], [1])
-
-
-def _sample(shards: Sequence[TokenShard], scratch: Path) -> Iterable[Ids]:
-    total = sum(x.num_tokens for x in shards)
-    if total < 2:
-        raise UsageError(Reason.DATA_EMPTY, "held_out_data has no text; give other files")
-    return _read_ranges(shards, scratch, _spread(total, min(total, _MAX_HELD_OUT))[1])
 
 
 def _spread(num_all: int, num_held_out: int) -> tuple[list[range], list[range]]:

@@ -130,16 +130,13 @@ class ShardIndex:
 
     @classmethod
     def load(cls, folder: Path) -> ShardIndex:
-        """Reads ``shards.json``. Raises OSError, or ValueError if it is malformed."""
-        try:
-            values = json.loads((folder / INDEX_FILE).read_bytes())
-            shards = msgspec.convert(values["shards"], list[TokenShard])
-            # The hash vouches for all other fields, and for the shares as they were written.
-            if not all(0 <= shard.offset < 1 << 32 for shard in shards):
-                raise ValueError("an offset is invalid")
-            return cls(folder, shards, values["shares"])
-        except (TypeError, KeyError, RecursionError, msgspec.ValidationError) as error:
-            raise ValueError(repr(error)) from error
+        """Reads ``shards.json``. Raises OSError, or its parsers' errors if it is malformed."""
+        values = json.loads((folder / INDEX_FILE).read_bytes())
+        shards = msgspec.convert(values["shards"], list[TokenShard])
+        # The hash vouches for all other fields, and for the shares as they were written.
+        if not all(0 <= shard.offset < 1 << 32 for shard in shards):
+            raise ValueError("an offset is invalid")
+        return cls(folder, shards, values["shares"])
 
     def save(self) -> None:
         """Writes ``shards.json``, with a line for each shard."""

@@ -16,7 +16,7 @@ from decoupled_diloco.layout import TensorSpec
 from decoupled_diloco.rpc.settings_proto import settings_to_proto
 from decoupled_diloco.rpc.wire import tensors_to
 from decoupled_diloco.v1 import admin_pb2, admin_pb2_grpc, types_pb2
-from diloco_fleet.admin.status import Layout, Seen, StatusClient, StatusPoller, find_leader, newest
+from diloco_fleet.admin.status import Seen, StatusClient, StatusPoller, find_leader, newest
 from diloco_fleet.view.live import render
 from diloco_fleet.view.screen import note_lines
 from tests.support.fleet.command_line import diloco
@@ -78,7 +78,8 @@ def test_status_comes_from_the_leader_at_any_position(synchronizers: Synchronize
     client = client_of(AWAY, synchronizers.start("following", 3), leader)
     assert client.status().role == "leading"
     assert [entry.role for entry in client.look()] == ["away", "following", "leading"]
-    assert client.layout() == Layout(num_parameters=12, num_fragments=3)
+    layout, _ = client.layout()
+    assert (layout.num_parameters, layout.num_fragments) == (12, 3)
     client.close()
 
 

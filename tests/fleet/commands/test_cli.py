@@ -21,7 +21,7 @@ from decoupled_diloco.rpc.settings_proto import settings_to_proto
 from decoupled_diloco.rpc.wire import tensors_to
 from decoupled_diloco.v1 import admin_pb2, admin_pb2_grpc
 from diloco_fleet import cli
-from diloco_fleet.admin.status import Layout, Seen, StatusClient, StatusPoller, newest
+from diloco_fleet.admin.status import Seen, StatusClient, StatusPoller, newest
 from diloco_fleet.commands import run as run_module
 from diloco_fleet.report import writing as reporting
 from diloco_fleet.run_files import FleetFile, ProcessInfo, RunFiles, hold_run
@@ -394,7 +394,8 @@ def test_status_as_a_table_and_watching_until_complete(address: str) -> None:
 
 def test_the_layout_counts_tied_tensors_once_and_the_fragments_that_there_are(address: str) -> None:
     client = StatusClient(address)
-    assert client.layout() == Layout(num_parameters=17, num_fragments=3)
+    layout, _ = client.layout()
+    assert (layout.num_parameters, layout.num_fragments) == (17, 3)
     client.close()
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from decoupled_diloco.telemetry.stepping import stepping_intervals
 from diloco_fleet.report.evidence import Evidence
-from diloco_fleet.report.figures import compute_report, measure_stepping, percentile
+from diloco_fleet.report.figures import compute_report, percentile
 from diloco_fleet.report.plots import draw_losses, save_figure
 from diloco_fleet.report.records import last_round, parse_metrics, read_metrics
 from diloco_fleet.report.text import markdown, summary_lines, write_report
@@ -89,12 +89,10 @@ def test_pause_between_sessions_is_outside_the_window() -> None:
         "learner-0": text(*steps(1.0, 4), mark("start", 100.0), *steps(101.0, 4)),
         "synchronizer": text(*rounds),
     }
-    once = measure_stepping(parse_metrics(files), 1)
+    once = report_of(files, 1)
     files["fleet"] = text(mark("start", -1.0), mark("start", 90.0))
-    twice = measure_stepping(parse_metrics(files), 1)
-    assert once is not None
+    twice = report_of(files, 1)
     assert once.window_s == pytest.approx(104.0)
-    assert twice is not None
     assert twice.window_s == pytest.approx(8.0)
     assert twice.goodput == pytest.approx(1.0)
 

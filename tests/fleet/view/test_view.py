@@ -1,14 +1,15 @@
 """The rendering of a status in the live view."""
 
 import io
+from types import SimpleNamespace
 
 import pytest
 from rich.console import Console
 
 from decoupled_diloco.rpc.plain import to_plain
 from decoupled_diloco.settings import RunSettings
-from decoupled_diloco.v1 import admin_pb2
-from diloco_fleet.admin.status import Layout, duration
+from decoupled_diloco.v1 import admin_pb2, types_pb2
+from diloco_fleet.admin.status import duration
 from diloco_fleet.view.learner_table import LearnerTable, size
 from diloco_fleet.view.live import render
 from diloco_fleet.view.screen import (
@@ -224,12 +225,11 @@ def test_learners_that_have_died_are_not_said_to_have_left() -> None:
 def test_the_console_explains_an_h_that_the_first_join_has_changed(
     num_fragments: int, interval: int, global_steps: int, ending: str
 ) -> None:
-    codecs = ("int2", "int2") if interval == 6 else ("int4", "int4")
-    layout = Layout(
-        num_parameters=1000, num_fragments=num_fragments, sync_interval=interval, codecs=codecs
-    )
+    codec = "int2" if interval == 6 else "int4"
+    layout = SimpleNamespace(num_parameters=1000, num_fragments=num_fragments)
+    settled = types_pb2.RunSettings(sync_interval=interval, codec_up=codec, codec_down=codec)
     planned = RunSettings.from_recipe("fast", total_global_steps=global_steps)
-    assert describe_layout(layout, planned).endswith(ending)
+    assert describe_layout(layout, settled, planned).endswith(ending)
 
 
 def test_the_plain_lines_have_everything_that_matters() -> None:
