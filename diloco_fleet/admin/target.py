@@ -308,7 +308,11 @@ def _open_in_clusters(clusters: Clusters, security: Security) -> Iterator[Target
             for pod, port in ports.items():
                 forwards[stack.enter_context(Forward(cluster, pod, port))] = pod
         if not forwards:
-            raise failures[0] if failures else _no_synchronizer(clusters)
+            names = " or ".join(clusters.contexts)
+            where = f"context {names}" if names else "the current context"
+            remedy = "give the hub's --context and the fleet's --namespace"
+            why = f"namespace {clusters.namespace} of {where} has no synchronizer; {remedy}"
+            raise failures[0] if failures else UsageError(Reason.RUN_NOT_FOUND, why)
         # A refused port forward would look like a synchronizer that does not answer.
         refusals = [
             f"{pod} cannot be reached: {why}" for x, pod in forwards.items() if (why := x.wait())
@@ -326,16 +330,6 @@ def _open_in_clusters(clusters: Clusters, security: Security) -> Iterator[Target
             error.message = target.named(error.message)
             error.args = tuple(map(target.named, error.args))
             raise
-
-
-def _no_synchronizer(clusters: Clusters) -> UsageError:
-    names = " or ".join(clusters.contexts)
-    where = f"context {names}" if names else "the current context"
-    return UsageError(
-        Reason.RUN_NOT_FOUND,
-        f"namespace {clusters.namespace} of {where} has no synchronizer; give the hub's --context "
-        "and the fleet's --namespace",
-    )
 
 
 def copy_operator(clusters: Iterable[Cluster], warn: Callable[[str], None], folder: Path) -> None:

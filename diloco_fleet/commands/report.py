@@ -11,7 +11,12 @@ from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.text import printable
 from decoupled_diloco.values.curves import Curves
 from diloco_fleet.admin.status import StatusClient
-from diloco_fleet.admin.target import RUN_HELP, arguments_for, find_place, fleet_options
+from diloco_fleet.admin.target import (
+    RUN_HELP,
+    arguments_for,
+    find_place,
+    fleet_options,
+)
 from diloco_fleet.report.text import summary_lines
 from diloco_fleet.report.trackers import send_curves
 from diloco_fleet.report.writing import report_on, report_path

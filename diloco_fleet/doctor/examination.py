@@ -23,8 +23,7 @@ from decoupled_diloco.security.identity import Role
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1.admin_pb2 import GetStatusResponse, ShardStatus
 from diloco_fleet.doctor import contact, machine
-from diloco_fleet.doctor.client import Client, Pings
-from diloco_fleet.doctor.contact import Leader, explain
+from diloco_fleet.doctor.contact import Client, Leader, Pings, explain
 from diloco_fleet.doctor.findings import Check, Finding, failed, skipped
 from diloco_fleet.view.learner_table import size
 from diloco_fleet.view.live import is_failing, shard_text

@@ -375,25 +375,18 @@ def _bars(values: Sequence[float]) -> str:
     )
 
 
-def warning_line(warning: admin_pb2.RunWarning) -> str:
-    """Describes one warning, without the output that it may quote."""
-    return f"resolved: {_head(warning)}" if warning.resolved else _full_line(warning)
-
-
-def _head(warning: admin_pb2.RunWarning) -> str:
+def _warning_line(warning: admin_pb2.RunWarning, *, in_full: bool = False) -> str:
+    """Describes one warning, without the output that it may quote. A resolved one is brief."""
     times = f", {warning.count} times" if warning.count > 1 else ""
-    return f"{warning.subject}: {warning.reason} (global step {warning.global_step}{times})"
-
-
-def _full_line(warning: admin_pb2.RunWarning) -> str:
+    head = f"{warning.subject}: {warning.reason} (global step {warning.global_step}{times})"
     cause = warning.message.partition("\n")[0]
-    return f"warning: {_head(warning)}: {cause}"
+    return f"warning: {head}: {cause}" if in_full or not warning.resolved else f"resolved: {head}"
 
 
 def warning_lines(status: admin_pb2.GetStatusResponse) -> list[str]:
     """Describes the newest warnings. Resolved ones are the first to be left out."""
     ordered = sorted(status.warnings, key=lambda x: not x.resolved)
-    lines = [warning_line(x) for x in ordered[-_MAX_WARNINGS:]]
+    lines = [_warning_line(x) for x in ordered[-_MAX_WARNINGS:]]
     if num_more := len(ordered) - len(lines):
         lines.append(f"`diloco status --json` lists {num_more} more")
     if quoting := [x for x in ordered if not x.resolved and "\n" in x.message]:
@@ -422,7 +415,7 @@ class WarningFeed:
                 continue
             # A warning that came and went between two statuses still has a remedy to show.
             if warning.resolved and (*key[:-1], False) not in self._shown:
-                lines.append(_full_line(warning))
-            lines.append(warning_line(warning))
+                lines.append(_warning_line(warning, in_full=True))
+            lines.append(_warning_line(warning))
         self._shown = set(current)
         return lines

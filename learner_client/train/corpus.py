@@ -180,9 +180,7 @@ def write_corpus(
         dtype = dtype_for(vocab_size)
         fraction = options.held_out_fraction
         sizes = assemble(plan, parts, scratch, building, dtype=dtype, fraction=fraction)
-        _check_length(*sizes, sequence_length)
-        if plan.shares:  # Refuses a weighted source that is too short, or else every learner would.
-            windows_by_source(ShardIndex.load(building), sequence_length)
+        _check_length(plan, building, *sizes, sequence_length)
         info = CorpusInfo(
             hash="",
             num_tokens=sizes[0],
@@ -261,7 +259,9 @@ def _summarize(plan: Plan, parts: list[Part], names: Sequence[str], max_bad: flo
         )
 
 
-def _check_length(num_tokens: int, num_held_out: int, sequence_length: int) -> None:
+def _check_length(
+    plan: Plan, building: Path, num_tokens: int, num_held_out: int, sequence_length: int
+) -> None:
     if num_tokens < sequence_length + 1:
         raise UsageError(
             Reason.DATA_EMPTY,
@@ -269,6 +269,8 @@ def _check_length(num_tokens: int, num_held_out: int, sequence_length: int) -> N
             f"are held out; one training sequence takes {sequence_length + 1} "
             "(sequence_length + 1): give more text or lower sequence_length",
         )
+    if plan.shares:  # Refuses a weighted source that is too short, or else every learner would.
+        windows_by_source(ShardIndex.load(building), sequence_length)
 
 
 def describe(building: Path, info: CorpusInfo) -> CorpusInfo:

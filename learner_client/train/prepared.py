@@ -22,7 +22,11 @@ from learner_client.train.corpus import (
 from learner_client.train.images import write_image_corpus
 from learner_client.train.model_source import ModelSource
 from learner_client.train.settings import TrainSettings, preset_named
-from learner_client.train.sources.streams import FIRST_CONTACT_S, DataFile, is_http
+from learner_client.train.sources.streams import (
+    FIRST_CONTACT_S,
+    DataFile,
+    is_http,
+)
 from learner_client.train.sources.summary import SUMMARY_FILE
 from learner_client.train.tokenizer import (
     BYTES,

@@ -25,7 +25,13 @@ from typing import ClassVar, Final
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.security.credentials import PLAINTEXT, Security
-from diloco_fleet.admin.kubernetes.cluster import Cluster, Object, grpc_port, is_over, may_be_gone
+from diloco_fleet.admin.kubernetes.cluster import (
+    Cluster,
+    Object,
+    grpc_port,
+    is_over,
+    may_be_gone,
+)
 from diloco_fleet.admin.kubernetes.kubectl import Forward
 from diloco_fleet.admin.status import Seen
 from diloco_fleet.chaos.conductor import Begin

@@ -19,7 +19,12 @@ from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.threads import run_beside
-from diloco_fleet.admin.kubernetes.cluster import Cluster, Object, labels_of, name_of
+from diloco_fleet.admin.kubernetes.cluster import (
+    Cluster,
+    Object,
+    labels_of,
+    name_of,
+)
 from diloco_fleet.admin.kubernetes.kubectl import ConflictError
 from diloco_fleet.chaos.kubernetes.filters import remove_filter, running_filters
 from diloco_fleet.chaos.kubernetes.partition import MARK

@@ -18,7 +18,7 @@ from decoupled_diloco.protocol import ProtocolRange
 from decoupled_diloco.security.identity import Role
 from diloco_fleet.chaos.network.proxy import Proxies, Way
 from diloco_fleet.commands.doctor import command
-from diloco_fleet.doctor import client, examination
+from diloco_fleet.doctor import contact, examination
 from diloco_fleet.doctor.findings import Check
 from learner_client.train.corpus import TRAIN_FILE, write_corpus
 from learner_client.train.settings import TrainSettings
@@ -38,7 +38,7 @@ NOWHERE = "127.0.0.1:1"
 
 @pytest.fixture(autouse=True)
 def small(monkeypatch, tmp_path):
-    monkeypatch.setattr(client, "MOST_BYTES", 2 * client.MESSAGE_BYTES)
+    monkeypatch.setattr(contact, "MOST_BYTES", 2 * contact.MESSAGE_BYTES)
     monkeypatch.setattr(examination, "free_memory", lambda: 8 << 30)
     monkeypatch.chdir(tmp_path)
 
@@ -272,7 +272,7 @@ async def test_names_and_routes_have_remedies_of_their_own(monkeypatch, error, w
 
 
 async def test_foreign_service_is_distinguished_from_a_closed_port(monkeypatch):
-    monkeypatch.setattr(client, "ADMIN_DEADLINE_S", 0.1)
+    monkeypatch.setattr(contact, "ADMIN_DEADLINE_S", 0.1)
     with socket.create_server(("127.0.0.1", 0)) as silent:
         found = await doctor(f"127.0.0.1:{silent.getsockname()[1]}", code=75)
     assert "gRPC port" in found["address"]["remedy"]

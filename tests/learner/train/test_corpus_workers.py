@@ -16,7 +16,7 @@ from decoupled_diloco.processes import descendants
 from learner_client.train.corpus import write_corpus
 from learner_client.train.sources.reading import Reading
 from learner_client.train.tokenizer import ByteTokenizer, HFTokenizer
-from learner_client.train.tokens import parts, worker_process, workers
+from learner_client.train.tokens import parts, workers
 from learner_client.train.tokens.plan import CorpusOptions, plan_corpus
 from tests.support.messages import raises
 
@@ -60,7 +60,7 @@ def stuck_tasks(texts):
 
 
 def live_workers():
-    name = worker_process.__name__.encode()
+    name = workers.__name__.encode()
     return [x for x in descendants(os.getpid()) if name in Path(f"/proc/{x}/cmdline").read_bytes()]
 
 
