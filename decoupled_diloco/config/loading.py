@@ -340,7 +340,7 @@ def cli_errors[**P](main: Callable[P, object]) -> Callable[P, NoReturn]:
         try:
             result = main(*args, **kwargs)
         except DilocoError as error:
-            _fail(error.reason, error.message)
+            _fail(error.reason, error.message, error.exit_code)
         except click.exceptions.Exit as stop:
             sys.exit(stop.exit_code)
         except _NO_COMMAND as error:
@@ -368,9 +368,9 @@ def cli_errors[**P](main: Callable[P, object]) -> Callable[P, NoReturn]:
     return wrapper
 
 
-def _fail(reason: Reason, message: str) -> NoReturn:
+def _fail(reason: Reason, message: str, exit_code: int = 0) -> NoReturn:
     click.echo(f"error: {reason}: {' '.join(message.split())}", err=True)
-    sys.exit(reason.handling.exit_code)
+    sys.exit(exit_code or reason.handling.exit_code)
 
 
 def as_written(name: str, origin: Origin, section: str) -> str:
