@@ -74,7 +74,7 @@ class Fleet:
         data = self.sites[name].data
         while wishes := data.list_wishes():
             data.on_requested()
-            for source, size, _, _ in wishes:
+            for source, size, *_ in wishes:
                 self.leases.declare(source)
                 got = self.leases.grant(name, _FIRST, next(self._request_ids), source.name, size)
                 assert got is not None, "a site stays below the leader's limits"

@@ -119,7 +119,7 @@ class LeasingFleet:
         while wishes := data.list_wishes():
             self._num_requests += 1
             data.on_requested()
-            for source, size, _, _ in wishes:
+            for source, size, *_ in wishes:
                 with self._at_leader():
                     self._leases.declare(source)
                     got = self._leases.grant(

@@ -114,9 +114,8 @@ class Finder:
             first = run.origin if has_moved else read_label(plain).origin
             is_foreign = first.is_foreign_to(run.origin)
             # A branch also avoids the path that its parent has yet to write.
-            is_originals = _line_of(first) != _line_of(run.origin) and (
-                bool(run.ancestor_uids) or locations.exists(plain)
-            )
+            is_other_line = line_of(first.restored_term) != line_of(run.origin.restored_term)
+            is_originals = is_other_line and (bool(run.ancestor_uids) or locations.exists(plain))
             self._is_folder_taken = has_moved or is_foreign or is_originals
         if self._is_folder_taken:
             _LOG.info(
@@ -255,7 +254,7 @@ class Finder:
 
     def _in_subfolder(self, run_uid: str) -> Location:
         assert self._checkpoints is not None, "checkpoints are on"
-        line = _line_of(self._origin)
+        line = line_of(self._origin.restored_term)
         name = part_name(f"run-{run_uid}" + (f"-{line}" if line else "")).removesuffix(_SUFFIX)
         folder = self._checkpoints / name if run_uid else self._checkpoints
         return folder / part_name(self._learner_id)
@@ -275,7 +274,3 @@ class Finder:
             _LOG.warning("a later start may resume from %s again: %s", path, error.message)
             return False
         return True
-
-
-def _line_of(origin: Origin) -> int:
-    return line_of(origin.restored_term)

@@ -12,6 +12,7 @@ import os
 import time
 from collections.abc import Callable
 from concurrent.futures import Future, wait
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
@@ -32,6 +33,7 @@ _MAX_SHARE: Final = 0.02
 """Long copies are spaced so that they stall at most this share of the training time."""
 
 
+@dataclass
 class PeriodicWriter:
     """Keeps one learner's newest checkpoint, and replaces it atomically. It never raises.
 
@@ -47,23 +49,15 @@ class PeriodicWriter:
         checkpoint_id: identifies the rank files that belong to the file now at ``path``.
     """
 
-    def __init__(
-        self,
-        path: Location,
-        capture: Callable[[Location, str], TrainingState],
-        *,
-        every_s: float,
-        warn: Callable[[str], None],
-        stop_timeout_s: float = math.inf,
-        clock: Callable[[], float] = time.monotonic,
-    ) -> None:
-        self._path = path
-        self._capture = capture
-        self._every_s = every_s
-        self._warn = warn
-        self._clock = clock
-        self._stop_timeout_s = stop_timeout_s
-        self._began_at = clock()
+    path: Location
+    capture: Callable[[Location, str], TrainingState]
+    every_s: float
+    warn: Callable[[str], None]
+    stop_timeout_s: float = math.inf
+    clock: Callable[[], float] = time.monotonic
+
+    def __post_init__(self) -> None:
+        self._began_at = self.clock()
         self._capture_s = 0.0
         self._is_due = False
         self._pool = thread_pool(1, "checkpoint")
@@ -80,14 +74,14 @@ class PeriodicWriter:
             locations.make_parent(marker)
             locations.write(marker, b"")
 
-        if isinstance(self._path, Path):
-            self._marker = locations.with_ending(self._path, _PENDING_SUFFIX)
+        if isinstance(self.path, Path):
+            self._marker = locations.with_ending(self.path, _PENDING_SUFFIX)
             self._pool.submit(mark, self._marker)  # If this fails, the checkpoint will say why.
 
     def save_if_due(self) -> None:
         """Saves if a checkpoint is due. A slow write delays the next one, but never training."""
         least_s = self._capture_s / _MAX_SHARE if self._capture_s > _LONG_COPY_S else 0.0
-        is_due = self._is_due or self._clock() >= self._began_at + max(self._every_s, least_s)
+        is_due = self._is_due or self.clock() >= self._began_at + max(self.every_s, least_s)
         if is_due and (self._writing is None or self._writing.done()):
             self.save()
 
@@ -95,14 +89,14 @@ class PeriodicWriter:
         """Waits for the previous write, copies the state on this thread and queues its write."""
         if self._writing is not None:
             wait([self._writing])
-        self._began_at = self._clock()
+        self._began_at = self.clock()
         self._is_due = self._has_given_way = False
         try:
-            state = self._capture(self._path, self.checkpoint_id)
+            state = self.capture(self.path, self.checkpoint_id)
             self._writing = self._pool.submit(self._write, state)
         except Exception as error:  # A failed checkpoint must not stop training.
             self._on_failure(error)
-        self._capture_s = self._clock() - self._began_at
+        self._capture_s = self.clock() - self._began_at
 
     def give_way(self) -> None:
         """Marks the write in flight as abandoned, so that it is repeated soon without a warning."""
@@ -121,10 +115,10 @@ class PeriodicWriter:
     def _write(self, state: TrainingState) -> None:
         try:
             # A killed process leaves an unfinished file, which may use the space that this needs.
-            remove_leftovers(self._path, keep=self.checkpoint_id, rank=0)
-            write_checkpoint(self._path, state)
+            remove_leftovers(self.path, keep=self.checkpoint_id, rank=0)
+            write_checkpoint(self.path, state)
             self.checkpoint_id = checkpoint_id_of(state)
-            remove_leftovers(self._path, keep=self.checkpoint_id)
+            remove_leftovers(self.path, keep=self.checkpoint_id)
             if self._marker is not None:
                 locations.remove([self._marker])
         except Exception as error:
@@ -133,23 +127,23 @@ class PeriodicWriter:
         else:
             if self._failure is not None:
                 _LOG.info("checkpoints are written again")
-                self._warn("")
+                self.warn("")
             self._failure = None
-            self._check_duration(self._clock() - self._began_at)
+            self._check_duration(self.clock() - self._began_at)
 
     def _check_duration(self, seconds: float) -> None:
-        if seconds > self._stop_timeout_s:
-            self._warn(
+        if seconds > self.stop_timeout_s:
+            self.warn(
                 f"a checkpoint took {seconds:.0f} s, and the stop timeout is "
-                f"{self._stop_timeout_s:g} s, so a stop would lose the last one; set "
+                f"{self.stop_timeout_s:g} s, so a stop would lose the last one; set "
                 f"DILOCO_STOP_TIMEOUT_S to {math.ceil(2 * seconds)} or more"
             )
-            self._stop_timeout_s = math.inf
+            self.stop_timeout_s = math.inf
 
     def _on_failure(self, error: Exception) -> None:
         cause = error.reason if isinstance(error, DilocoError) else type(error)
         if cause != self._failure:
-            self._warn(f"no checkpoint was written: {error}")
+            self.warn(f"no checkpoint was written: {error}")
         self._failure = cause
 
 

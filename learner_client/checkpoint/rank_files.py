@@ -6,7 +6,7 @@ checkpoint never mixes files of different steps.
 """
 
 import functools
-from collections.abc import Callable, Container, Mapping
+from collections.abc import Container, Mapping
 from dataclasses import replace
 from typing import Any, TypedDict
 
@@ -56,15 +56,9 @@ def index_of(main: TrainingState) -> Index:
     if INDEX in main.extra:
         index: Index = json_from(main.extra[INDEX])
         return index
-    boxes = {name: whole_box(tensor.shape) for name, tensor in main.model.items()}
-    kinds = {key: (tuple(x.shape), "", "") for key, x in main.inner.items()}
-    return Index(
-        token="",
-        sources=[0],
-        is_partitioned=None,
-        boxes=table_json([boxes]),
-        kinds=table_json([kinds]),
-    )
+    boxes = table_json([{name: whole_box(tensor.shape) for name, tensor in main.model.items()}])
+    kinds = table_json([{key: (tuple(x.shape), "", "") for key, x in main.inner.items()}])
+    return Index(token="", sources=[0], is_partitioned=None, boxes=boxes, kinds=kinds)
 
 
 def rank_file(main: Location, checkpoint_id: str, rank: int) -> Location:
@@ -95,33 +89,6 @@ def remove_leftovers(main: Location, *, keep: str, rank: int | None = None) -> N
     locations.remove(x for x in found if is_left_over(x.name))
 
 
-class _Renaming:
-    """Removes a wrapper's stored prefixes. With Fabric, only the optimizer's state has them."""
-
-    def __init__(self, index: Index, names: Container[str]) -> None:
-        boxes = RankTable[Box](**index["boxes"])
-        kinds = RankTable[Kind](**index["kinds"])
-        self._model = prefixes_in(set(map(whole_name, boxes.names)), names)
-        self._inner = prefixes_in({whole_name(parameter_of(key)) for key in kinds.names}, names)
-        self.boxes = boxes.renamed(self._model.removed)
-        self.kinds = kinds.renamed(self._key)
-
-    def state(self, state: TrainingState) -> TrainingState:
-        """Returns the contents of a file with the model's names."""
-        if self._model == self._inner == NO_PREFIXES:
-            return state
-        model = _rekeyed(state.model, self._model.removed)
-        return replace(state, model=model, inner=_rekeyed(state.inner, self._key))
-
-    def _key(self, key: str) -> str:
-        name = key.removeprefix(PREFIX)
-        return key if name == key else PREFIX + self._inner.removed(name)
-
-
-def _rekeyed[T](values: Mapping[str, T], rename: Callable[[str], str]) -> dict[str, T]:
-    return {rename(key): value for key, value in values.items()}
-
-
 class ShardReader:
     """Reads one rank's shards from a checkpoint, and opens only the files that hold them.
 
@@ -143,19 +110,25 @@ class ShardReader:
         main: TrainingState | None,
         names: Container[str],
     ) -> None:
-        self._renaming = _Renaming(index, names)
+        boxes = RankTable[Box](**index["boxes"])
+        kinds = RankTable[Kind](**index["kinds"])
+        # With Fabric, only the optimizer's state has a wrapper's prefixes.
+        self._of_model = prefixes_in(set(map(whole_name, boxes.names)), names)
+        self._of_inner = prefixes_in({whole_name(parameter_of(key)) for key in kinds.names}, names)
+        self._boxes = boxes.renamed(self._of_model.removed)
+        self._kinds = kinds.renamed(self._rename_key)
         self._names = names
         self._is_partitioned = index["is_partitioned"]
         self.num_ranks = len(index["sources"])
         self._file_of = functools.partial(rank_file, path, index["token"])
-        self._files = {} if main is None else {0: self._renaming.state(main)}
+        self._files = {} if main is None else {0: self._rename(main)}
         # If the ranks are unchanged, this rank's and its source's files suffice, and are local.
         self._rank = rank % self.num_ranks
         self._source = index["sources"][self._rank]
         self._holders: dict[str, Holders] = {}
         self.shapes: dict[str, Shape] = {}
         describe = functools.cache(_shape_and_sharding)
-        for name, columns in self._renaming.boxes.grouped(whole_name).items():
+        for name, columns in self._boxes.grouped(whole_name).items():
             self.shapes[name], sharding = describe(*columns.values())
             self._holders[name] = Holders(sharding, columns)
 
@@ -163,7 +136,7 @@ class ShardReader:
         """Returns a rank's file. The default is the reading rank's, modulo `num_ranks`."""
         rank = self._rank if rank is None else rank
         if rank not in self._files:
-            self._files[rank] = self._renaming.state(load_training_state(self._file_of(rank)))
+            self._files[rank] = self._rename(load_training_state(self._file_of(rank)))
         return self._files[rank]
 
     def model_tensor(self, name: str, box: Box) -> torch.Tensor:
@@ -174,13 +147,11 @@ class ShardReader:
         self, shards: Mapping[str, TensorShard], *, world_size: int, is_partitioned: bool
     ) -> NotedTensors:
         """Returns the optimizer state for these parameters. Raises as `resharding.select`."""
-        boxes = self._renaming.boxes
-        kinds = self._renaming.kinds
-        own_boxes = boxes.row(self._source)
+        own_boxes = self._boxes.row(self._source)
         absent = self.shapes.keys() - {x.name for x in shards.values()}
         # A pipeline saves the state of tied weights under each name, of which one process uses one.
         elsewhere = {name for name in absent if world_size > 1 or name in self._names}
-        others = {parameter_of(key) for key in kinds.row(self._source)} - shards.keys()
+        others = {parameter_of(key) for key in self._kinds.row(self._source)} - shards.keys()
         if (
             world_size == self.num_ranks
             and self._is_partitioned in (None, is_partitioned)
@@ -191,7 +162,7 @@ class ShardReader:
         ):
             own = self.file(self._source).inner
             return noted(own, notes_of(own))
-        wholes = resharding.combine(boxes, kinds, self._whole_of)
+        wholes = resharding.combine(self._boxes, self._kinds, self._whole_of)
         shapes = {key: whole.shape for key, whole in wholes.items()}
         taken = resharding.select(shapes, shards, elsewhere=elsewhere)
         state = {
@@ -199,6 +170,18 @@ class ShardReader:
         }
         notes = resharding.merged_notes(notes_of(x.inner) for x in self._files.values())
         return noted(state, resharding.own_notes(notes, shards, self._rank))
+
+    def _rename(self, state: TrainingState) -> TrainingState:
+        """Returns the contents of a file with the model's names."""
+        if self._of_model == self._of_inner == NO_PREFIXES:
+            return state
+        model = {self._of_model.removed(name): x for name, x in state.model.items()}
+        inner = {self._rename_key(key): x for key, x in state.inner.items()}
+        return replace(state, model=model, inner=inner)
+
+    def _rename_key(self, key: str) -> str:
+        name = key.removeprefix(PREFIX)
+        return key if name == key else PREFIX + self._of_inner.removed(name)
 
     def _whole_of(self, name: str) -> tuple[str, Shape]:
         return whole_name(name), self.shapes[whole_name(name)]

@@ -55,7 +55,7 @@ from learner_client.checkpoint.training_state import (
 from learner_client.checkpoint.transfer import Incoming, IncomingTensors, OutgoingTensors
 from learner_client.data.position import DataPosition
 from learner_client.errors import some_of
-from learner_client.model.boxes import Box, whole_box
+from learner_client.model.boxes import Box
 from learner_client.model.devices import DeviceOrder
 from learner_client.model.group_values import GROUPS, GroupValues
 from learner_client.model.handles import Published
@@ -64,13 +64,14 @@ from learner_client.model.optimizers import has_own_state_dict, layers_of, wrapp
 from learner_client.model.parameters import plain_name
 from learner_client.model.safetensors_io import NotedTensors, noted, notes_of
 from learner_client.model.tensors import (
+    is_dense,
     is_encoded,
     local_tensor,
     plain_copy,
     sample_of,
     write_values,
 )
-from learner_client.model.views import is_source, whole_name, whole_shape
+from learner_client.model.views import box_of, is_source, whole_name, whole_shape
 from learner_client.model.weight_copies import WeightCopies, WeightCopiesAdapter
 
 _LOG: Final = logging.getLogger("learner_client")
@@ -265,9 +266,6 @@ class Registry:
     def _devices(self) -> DeviceOrder:
         return DeviceOrder(self._model.parameters())
 
-    def _box_of(self, _name: str, tensor: torch.Tensor) -> Box:
-        return whole_box(tensor.shape)
-
     def _check_not_empty(self, keys: Collection[str]) -> None:
         """Raises ``LAYOUT_MISMATCH`` if a peer's state has no keys, although it should."""
         if not keys and self._optimizer is not None and self._optimizer.is_stateful():
@@ -321,14 +319,8 @@ class Registry:
         else:
             inner = copied(inner, is_private=True)
         self._on_host = [weakref.ref(model), weakref.ref(inner)]
-        return TrainingState(
-            model=model,
-            inner=inner,
-            learner={},
-            rng=capture_rng(self._devices()),
-            data={},
-            extra=extra,
-        )
+        rng = capture_rng(self._devices())
+        return TrainingState(model=model, inner=inner, learner={}, rng=rng, data={}, extra=extra)
 
     def _copied_sizes(self, merged: Collection[str]) -> dict[str, int]:
         """Returns the bytes of each tensor to copy. A script's own ``InnerState`` is left out."""
@@ -341,9 +333,7 @@ class Registry:
     def _sample_frozen(self) -> dict[tuple[str, torch.Size], torch.Tensor]:
         """Returns the bytes of a few elements of each frozen parameter, by name and local shape."""
         frozen = {k: x for k, x in self._model.named_parameters() if not x.requires_grad}
-        local = {
-            k: local_tensor(x) for k, x in frozen.items() if _is_dense(x) and not is_encoded(x)
-        }
+        local = {k: local_tensor(x) for k, x in frozen.items() if is_dense(x) and not is_encoded(x)}
         return {
             (plain_name(name), x.shape): plain_copy(sample_of(x)).view(-1).view(torch.uint8)
             for name, x in local.items()
@@ -375,7 +365,7 @@ class Registry:
         found: Tensors = {}
         for name, tensor in _live_tensors(self._model).items():
             if not isinstance(tensor, nn.Parameter):
-                if _is_dense(tensor):
+                if is_dense(tensor):
                     found[name] = tensor
             # A restore reads the other weights from the ranks that have their master weights.
             elif (tensor.requires_grad or whole_name(name) in frozen) and is_source(tensor):
@@ -391,7 +381,7 @@ class Registry:
         return set(map(whole_name, [*_live_tensors(self._model), *tied]))
 
     def _boxes(self, tensors: Tensors) -> dict[str, Box]:
-        return {name: self._box_of(name, tensors[_original(name)]) for name in tensors}
+        return {name: box_of(name, tensors[_original(name)]) for name in tensors}
 
     def _first_name(self, name: str) -> str:
         """Returns a parameter's name in the whole model. A pipeline stage may use a tied one."""
@@ -479,11 +469,6 @@ def _live_tensors(model: nn.Module) -> Tensors:
 def _is_set(state: object) -> bool:
     """Whether an item of an optimizer's ``state`` is set. A mere look-up leaves an empty one."""
     return isinstance(state, torch.Tensor) or bool(state)
-
-
-def _is_dense(tensor: torch.Tensor) -> bool:
-    is_unset = nn.parameter.is_lazy(tensor) or tensor.is_meta
-    return not is_unset and tensor.layout == torch.strided and not tensor.is_quantized
 
 
 def _original(name: str) -> str:

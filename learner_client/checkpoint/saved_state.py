@@ -152,11 +152,7 @@ def _read(state: Mapping[str, torch.Tensor]) -> ResumePoint:
     starts = [*origins, *applied]
     if any(o.num_steps > totals.num_steps or min(o.num_steps, o.num_tokens) < 0 for o in starts):
         raise ValueError("the counters start after they end")
-    read = _read_copy if state["format"].item() == _WITH_COPIES else _read_digest
-    published: dict[int, tuple[Version, torch.Tensor | None]] = {}
-    for p, (term, global_step) in enumerate(state["versions"].tolist()):
-        digest, vector = read(state, p)
-        published[p] = (Version(int(term), int(global_step), digest), vector)
+    published = {p: _read_published(state, p) for p in range(len(state["versions"]))}
     if not len(published) == len(origins) == len(applied):
         raise ValueError("counters and published copies cover different fragments")
     fingerprint = bytes(state["fingerprint"].tolist())
@@ -181,21 +177,21 @@ def _read(state: Mapping[str, torch.Tensor]) -> ResumePoint:
     )
 
 
-def _read_copy(state: Mapping[str, torch.Tensor], p: int) -> tuple[bytes, torch.Tensor | None]:
+def _read_published(
+    state: Mapping[str, torch.Tensor], p: int
+) -> tuple[Version, torch.Tensor | None]:
+    term, global_step = map(int, state["versions"][p].tolist())
+    if state["format"].item() == _WITHOUT_COPIES:
+        if len(digest := bytes(state["digests"][p].tolist())) != DIGEST_BYTES:
+            raise ValueError(f"fragment {p} has no valid digest")
+        return Version(term, global_step, digest), None
     vector = state[f"published.{p}"]
     if vector.dtype != torch.float32 or vector.dim() != 1:
         raise ValueError(f"published.{p} is not an fp32 vector")
     if vector.is_meta or vector.layout != torch.strided:
         raise ValueError(f"published.{p} has no dense data")
     kind = DigestKind.XXH3 if "xxh3" in state and state["xxh3"][p] else DigestKind.SHA256
-    return copy_digest(memoryview(b""), kind), vector
-
-
-def _read_digest(state: Mapping[str, torch.Tensor], p: int) -> tuple[bytes, torch.Tensor | None]:
-    digest = bytes(state["digests"][p].tolist())
-    if len(digest) != DIGEST_BYTES:
-        raise ValueError(f"fragment {p} has no valid digest")
-    return digest, None
+    return Version(term, global_step, copy_digest(memoryview(b""), kind)), vector
 
 
 def _totals_from(rows: torch.Tensor) -> list[Totals]:

@@ -202,28 +202,27 @@ class SnapshotExchange:
             self._marks.applied(version)
 
     def capture(self, name: SnapshotName, copy: Callable[[], TrainingState]) -> bool:
-        """Calls ``copy``, and replaces any unwritten checkpoint. Returns False if that fails."""
+        """Calls ``copy``, and replaces any unwritten checkpoint. Returns False if that fails.
+
+        The snapshot is then given up, and the leader is told why.
+        """
         self._meter.advance()
         try:
             with self._meter.tracking():
                 captured = name, copy()
-        except DonatingError:
-            self._miss(name, DONATING)
-            return False
         except Exception as error:  # A failed snapshot must not stop training.
-            _LOG.exception("%s: could not capture snapshot %s", self._learner_id, name)
-            self._miss(name, f"its state could not be copied: {error}")
+            reason = DONATING
+            if not isinstance(error, DonatingError):
+                _LOG.exception("%s: could not capture snapshot %s", self._learner_id, name)
+                reason = f"its state could not be copied: {error}"
+            with self._lock:
+                self._marks.captured()
+                self._missing.append((name, reason))
             return False
         with self._lock:
             self._marks.captured()
             self._captured = captured
         return True
-
-    def _miss(self, name: SnapshotName, reason: str) -> None:
-        """Gives up a snapshot that is due, and has the leader told why."""
-        with self._lock:
-            self._marks.captured()
-            self._missing.append((name, reason))
 
     def take_missing(self) -> list[tuple[SnapshotName, str]]:
         """Removes and returns the snapshots that this learner will miss, each with the reason."""

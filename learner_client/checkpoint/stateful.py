@@ -191,7 +191,8 @@ class GivenRates:
 
     def load_scheduler(self, scheduler: LRScheduler, state: dict[str, Any]) -> None:
         """Loads a scheduler's position. If the script's rates have changed, it scales to match."""
-        pairs = zip(self._groups(), self._given, self._saved.get("given", ()), strict=False)
+        all_groups = (x for each in self._optimizers for x in getattr(each, "param_groups", ()))
+        pairs = zip(all_groups, self._given, self._saved.get("given", ()), strict=False)
         factors = {id(group): now / then for group, now, then in pairs if now is not None and then}
         parts = _with_parts(scheduler)
         peaks = [{k: getattr(x, k) for k in _PEAKS if hasattr(x, k)} for x in parts]
@@ -210,9 +211,6 @@ class GivenRates:
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Keeps the rates for comparison, and does not change the optimizer."""
         self._saved = state
-
-    def _groups(self) -> list[dict[str, Any]]:
-        return [x for each in self._optimizers for x in getattr(each, "param_groups", ())]
 
 
 def _plain_values(values: Mapping[str, Any]) -> dict[str, Any]:

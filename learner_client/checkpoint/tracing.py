@@ -141,10 +141,8 @@ class Tracer:
         """Returns a copy of the unacknowledged entries, or None if no tape is recorded."""
         if not self.is_wanted:
             return None
-        copy = pb.Trace()
         with self._lock:
-            copy.CopyFrom(self._trace)
-        return copy
+            return self._without(0)
 
     def acknowledged(self, traced: pb.Traced) -> None:
         """Drops the entries that the synchronizer has written to the tape."""

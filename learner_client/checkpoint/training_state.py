@@ -10,7 +10,7 @@ import os
 import random
 import re
 import tempfile
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from concurrent.futures import Future
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -138,21 +138,12 @@ class TrainingState:
 
     def to_dict(self) -> Tensors:
         """Returns one flat dict of tensors, suitable for safetensors."""
-        return {name: look_up() for name, look_up in self._flat().items()}
+        parts = self._by_part().items()
+        return {f"{part}.{name}": x for part, tensors in parts for name, x in tensors.items()}
 
-    def _flat(self) -> dict[str, Callable[[], torch.Tensor]]:
-        """Looks each tensor up when it is needed, so that a write keeps no released copy alive."""
-        data = {
-            name: torch.tensor(value, dtype=torch.int64, device="cpu")
-            for name, value in self.data.items()
-        }
-        values = (self.model, self.inner, self.learner, self.rng, data, self.extra)
-        parts = zip(_PARTS, values, strict=True)
-        return {
-            f"{part}.{name}": partial(items.__getitem__, name)
-            for part, items in parts
-            for name in items
-        }
+    def _by_part(self) -> dict[str, Tensors]:
+        data = {k: torch.tensor(x, dtype=torch.int64, device="cpu") for k, x in self.data.items()}
+        return {part: getattr(self, part) for part in _PARTS} | {"data": data}
 
 
 def training_state_from(state: Mapping[str, torch.Tensor]) -> TrainingState:
@@ -194,7 +185,9 @@ def save_training_state(path: Path | Url | str, state: TrainingState) -> None:
 
 
 def _slices_of(state: TrainingState) -> Iterator[memoryview]:
-    entries = [safetensors_io.make_lazy(*item) for item in state._flat().items()]
+    # The tensors are looked up late, so that a write keeps no released copy alive.
+    parts = state._by_part().items()
+    entries = [x for part, tensors in parts for x in safetensors_io.make_lazy(tensors, f"{part}.")]
     metadata = {_DIGEST: _digest(entries)}
     if "origin" in state.learner:
         metadata["origin"] = json.dumps(json_from(state.learner["origin"]))
@@ -257,7 +250,7 @@ def _load(path: Path, source: Path | Url) -> TrainingState:
                 tensors = {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118
         except (SafetensorError, ValueError, RuntimeError) as error:
             raise _corrupt(source, str(error)) from None
-    if metadata.get(_DIGEST) != _digest(safetensors_io.make_all_lazy(tensors)):
+    if metadata.get(_DIGEST) != _digest(safetensors_io.make_lazy(tensors)):
         raise _corrupt(source, "its digest does not match")
     if metadata.get(_NOTES_DIGEST) not in (None, _digest_notes(metadata)):
         raise _corrupt(source, "the digest of its notes does not match")
@@ -333,14 +326,13 @@ def capture_rng(order: DeviceOrder) -> Tensors:
     _, words, gauss = random.getstate()
     kind, keys, position, has_gauss, cached = np.random.get_state(legacy=True)
     assert kind == "MT19937", kind
+    on_cpu = partial(torch.tensor, device="cpu")
     state = {
         "torch": torch.get_rng_state(),
-        "python": torch.tensor(words, device="cpu"),
-        "python_gauss": torch.tensor(
-            [] if gauss is None else [gauss], dtype=torch.float64, device="cpu"
-        ),
-        "numpy": torch.tensor([*np.asarray(keys).tolist(), position, has_gauss], device="cpu"),
-        "numpy_gauss": torch.tensor([cached], dtype=torch.float64, device="cpu"),
+        "python": on_cpu(words),
+        "python_gauss": on_cpu([] if gauss is None else [gauss], dtype=torch.float64),
+        "numpy": on_cpu([*np.asarray(keys).tolist(), position, has_gauss]),
+        "numpy_gauss": on_cpu([cached], dtype=torch.float64),
     }
     if order.is_in_use:
         state |= {k: torch.get_device_module(x).get_rng_state(x) for k, x in _by_key(order).items()}
@@ -352,10 +344,7 @@ def check_rng(rng: Tensors) -> None:
     try:
         _load_rng(rng, random.Random(), np.random.RandomState(), torch.Generator())
     except (KeyError, ValueError, TypeError, IndexError, OverflowError, RuntimeError) as error:
-        raise UsageError(
-            Reason.CONFIG_INVALID,
-            f"this is not a training state: the state of a random generator is invalid ({error!r})",
-        ) from None
+        raise _invalid(f"the state of a random generator is invalid ({error!r})") from None
 
 
 def restore_rng(rng: Tensors, order: DeviceOrder) -> None:

@@ -16,8 +16,7 @@ from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
 from learner_client.core.progress import ProgressMeter
 from learner_client.model import safetensors_io
-from learner_client.model.inner_state import not_safetensors
-from learner_client.model.safetensors_io import NotedTensors, make_all_lazy, metadata_for, notes_of
+from learner_client.model.safetensors_io import NotedTensors, make_lazy, metadata_for, notes_of
 from learner_client.transport.runtime import Runtime
 
 _HASHED_AT_ONCE_BYTES: Final = 32 << 20
@@ -51,7 +50,7 @@ class OutgoingTensors:
 
     def __init__(self, state: Mapping[str, torch.Tensor]) -> None:
         metadata = metadata_for(notes_of(state))
-        self._views = deque(safetensors_io.iter_slices(make_all_lazy(state), metadata, CHUNK_BYTES))
+        self._views = deque(safetensors_io.iter_slices(make_lazy(state), metadata, CHUNK_BYTES))
         self.num_bytes = sum(map(len, self._views))
 
     async def describe(self, runtime: Runtime, meter: ProgressMeter, /) -> types_pb2.Encoding:
@@ -159,12 +158,7 @@ class IncomingTensors:
         if not self.is_verified:
             self._hash.update(data)
         self._position += len(data)
-        try:
-            self._reader.feed(data)
-        except DilocoError:  # An island's refusal is a ValueError too.
-            raise
-        except ValueError as error:
-            raise not_safetensors(self.num_bytes, error) from None
+        self._reader.feed(data)
 
     def finish(self) -> NotedTensors:
         """Returns the tensors if the payload is complete and matches its digest.
@@ -181,12 +175,7 @@ class IncomingTensors:
             raise DilocoError(
                 Reason.CORRUPT, f"inner state of {self._position} bytes does not match its digest"
             )
-        try:
-            return self._reader.finish()
-        except DilocoError:  # An island's refusal is a ValueError too.
-            raise
-        except ValueError as error:
-            raise not_safetensors(self.num_bytes, error) from None
+        return self._reader.finish()
 
 
 def oversized(num_bytes: int, max_bytes: int) -> DilocoError:

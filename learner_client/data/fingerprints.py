@@ -24,9 +24,8 @@ from torch.utils.data import ConcatDataset, Subset, TensorDataset
 from xxhash import xxh3_64_hexdigest
 
 from decoupled_diloco.values.fingerprints import DETECTED_ADDED_TOKENS, DETECTED_TOKENIZER
-from learner_client.data.contents import MAX_VALUES, checksum, values_in
 from learner_client.data.loaders.draws import Generators
-from learner_client.data.loaders.inspection import with_sampler
+from learner_client.data.loaders.inspection import MAX_VALUES, checksum, values_in, with_sampler
 
 _NUM_SAMPLES: Final = 16
 _CONTAINERS: Final = (list, tuple, range, np.ndarray, np.memmap, torch.Tensor, TensorDataset)

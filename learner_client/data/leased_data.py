@@ -230,10 +230,10 @@ class LeasedData:
                 )
                 if taken is not None:
                     return taken or None
-                if give_up is not None and give_up():
-                    return None
                 if give_up is None:
                     self._check_may_block()
+                elif give_up():
+                    return None
                 with self._lock:
                     if self._waits_since is None:
                         self._waits_since = time.monotonic()
@@ -614,8 +614,7 @@ class LeasedData:
     def wants(self) -> bool:
         """Whether any source needs another lease, or has a reserve to give back."""
         with self._lock:
-            is_due = self.goals.is_due
-            return is_due or any(self._find_queues_to_refill()) or bool(self._find_idle())
+            return self.goals.is_due or any(self._find_queues_to_refill()) or any(self._find_idle())
 
     def _find_idle(self) -> list[LeaseQueue]:
         """Returns the queues that hold a reserve, but have gone unused for `_IDLE_SYNCS` syncs."""
@@ -692,11 +691,6 @@ class LeasedData:
             if place.rest[:2] == self.goals.rest[:2] and self.goals.met_at is None:
                 self.goals.met_at = met_at
             self._lock.notify_all()
-
-    def find_script_seed(self, name: str) -> str:
-        """Returns the script's shuffle seed for unnamed data, or "" for a named source."""
-        with self._lock:
-            return self._sources.queues[name].declared.seed if is_nameless(name) else ""
 
     def on_requested(self) -> None:
         """Notes that a request for leases is sent now."""

@@ -81,6 +81,11 @@ class EpochStart:
     global_seed: int = 0
     batch: SampleChecksums = field(default_factory=list)
 
+    @property
+    def is_shuffled_globally(self) -> bool:
+        """Whether the order came from a global generator. A loader's own ones are numbered."""
+        return not all(map(str.isdigit, self.draws))
+
 
 class Place(NamedTuple):
     """How far a loader has been read.

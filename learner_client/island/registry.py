@@ -58,11 +58,9 @@ from learner_client.island.peer_state import PeerRegistry
 from learner_client.island.rpc.calls import Calls
 from learner_client.island.rpc.ranks import Ranks
 from learner_client.island.saved_copies import IslandCopies
-from learner_client.model.boxes import Box
 from learner_client.model.handles import Handle, Published
 from learner_client.model.placed import PlacedModel
 from learner_client.model.safetensors_io import notes_of
-from learner_client.model.views import box_of
 
 _PROGRESS_EVERY_S: Final = 0.2
 
@@ -263,9 +261,6 @@ class IslandRegistry(PeerRegistry):
 
     def _repair(self) -> None:
         self._on_each(super().repair)
-
-    def _box_of(self, name: str, tensor: Tensor) -> Box:
-        return box_of(name, tensor)
 
     def _first_name(self, name: str) -> str:
         """Returns a parameter's name in the whole model, which is the first of its tied names."""

@@ -368,8 +368,8 @@ def _pair_replicas(parameters: IslandParameters, names: Sequence[str]) -> list[P
     for name, spec in model.specs.items():
         if wanted.isdisjoint((name, *spec.aliases)):
             continue
-        for holders in model.placements[name].values():
-            replicas = [x for x in holders if x.is_source and x.name in names_by_rank[x.rank]]
+        for holders in model.placements[name].list_sources():
+            replicas = [x for x in holders if x.name in names_by_rank[x.rank]]
             pairs += [(replicas[0], other) for other in replicas[1:]]
     return pairs
 

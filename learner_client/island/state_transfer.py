@@ -33,7 +33,6 @@ from learner_client.island.rpc.star import ROOT_RANK
 from learner_client.model import safetensors_io
 from learner_client.model.buffer_pool import host_vector
 from learner_client.model.handles import Handle
-from learner_client.model.inner_state import not_safetensors
 from learner_client.model.safetensors_io import NotedTensors, Spec, metadata_for
 from learner_client.model.tensors import bytes_of
 from learner_client.sync.lane import WINDOW_BYTES, LaneReceiver, LaneSender, window_sets
@@ -192,10 +191,7 @@ class _IncomingLanes(LaneReceiver):
         self._state = NotedTensors()
 
     async def _store_header(self, header: bytes, runtime: Runtime) -> None:
-        try:
-            specs, notes = safetensors_io.specs_of(header, self._lanes.data_bytes)
-        except ValueError as error:
-            raise not_safetensors(self.num_bytes, error) from None
+        specs, notes = safetensors_io.specs_of(header, self._lanes.data_bytes)
         self._state = safetensors_io.noted({}, notes)
         await runtime.offload(partial(self._expect, specs, self._state))
 

@@ -12,16 +12,15 @@ from decoupled_diloco.errors import Reason, UsageError
 
 _WORKER_MODULES: Final = ("torch.utils.data._utils.worker", "torchdata.stateful_dataloader.worker")
 
-# Frees the learner's buffers in the forked workers of a ``DataLoader``.
-#
-# A fork keeps every page that its parent overwrites later, which soon amounts to a stale copy of
-# the model. ``MADV_DONTFORK`` would remove the buffers from every fork, even one that saves
-# ``learner.state_dict()``. So only a loader's worker frees them, and only the buffers that the
-# script cannot refer to.
-
 
 class _Process:
-    """Whether this process's workers may discard its buffers, and its own count of discards."""
+    """Frees the learner's buffers in the forked workers of a ``DataLoader``, and counts that.
+
+    A fork keeps every page that its parent overwrites later, which soon amounts to a stale copy of
+    the model. ``MADV_DONTFORK`` would remove the buffers from every fork, even one that saves
+    ``learner.state_dict()``. So only a loader's worker frees them, and only the buffers that the
+    script cannot refer to.
+    """
 
     may_discard = True
     num_discards = 0

@@ -29,8 +29,22 @@ def check_single_process(model: nn.Module) -> None:
         UsageError: ``LAYOUT_IMPOSSIBLE`` if the model is spread over ranks, has lazy parameters, or
             has two parameters in the same memory.
     """
-    _check_whole(model)
-    _check_ties(model)
+    for module in model.modules():
+        if isinstance(module, DistributedDataParallel) and module.process_group.size() > 1:
+            raise impossible(f"updates would reach one rank of DistributedDataParallel; {_ISLAND}")
+    names: dict[object, str] = {}
+    for name, parameter in model.named_parameters():
+        if hasattr(parameter, "device_mesh"):  # a DTensor, whose module is slow to import
+            raise impossible(f"parameter {name!r} is a DTensor; {_ISLAND}")
+        if nn.parameter.is_lazy(parameter):
+            raise impossible(f"parameter {name!r} has no shape yet; run one forward pass first")
+        if parameter.requires_grad and parameter.numel() and parameter.data_ptr():
+            first = names.setdefault((parameter.device, parameter.data_ptr()), name)
+            if first != name:
+                raise impossible(
+                    f"{first!r} and {name!r} are two parameters in the same memory, whose updates "
+                    "would overwrite each other; tie them as one: b.weight = a.weight"
+                )
 
 
 def check_all_merged(model: nn.Module, merged: Container[int]) -> None:
@@ -82,26 +96,3 @@ def check_not_capturing() -> None:
             "the step nor apply updates; capture only the forward and backward passes, and call "
             "optimizer.step() and learner.step() outside the graph",
         )
-
-
-def _check_whole(model: nn.Module) -> None:
-    for module in model.modules():
-        if isinstance(module, DistributedDataParallel) and module.process_group.size() > 1:
-            raise impossible(f"updates would reach one rank of DistributedDataParallel; {_ISLAND}")
-    for name, parameter in model.named_parameters():
-        if hasattr(parameter, "device_mesh"):  # a DTensor, whose module is slow to import
-            raise impossible(f"parameter {name!r} is a DTensor; {_ISLAND}")
-        if nn.parameter.is_lazy(parameter):
-            raise impossible(f"parameter {name!r} has no shape yet; run one forward pass first")
-
-
-def _check_ties(model: nn.Module) -> None:
-    names: dict[object, str] = {}
-    for name, parameter in model.named_parameters():
-        if parameter.requires_grad and parameter.numel() and parameter.data_ptr():
-            first = names.setdefault((parameter.device, parameter.data_ptr()), name)
-            if first != name:
-                raise impossible(
-                    f"{first!r} and {name!r} are two parameters in the same memory, whose updates "
-                    "would overwrite each other; tie them as one: b.weight = a.weight"
-                )

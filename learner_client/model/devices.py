@@ -19,15 +19,13 @@ from learner_client.private_names import private_name
 
 _POLL_S: Final = 0.002
 
-# Numbers a process's accelerators by their role, so that saved state finds its device again.
-#
-# A device's own index may change at a restart, as when a rank gets another GPU.
-
 
 class DeviceOrder:
-    """The devices of some parameters, then the current accelerator, then all others.
+    """Numbers a process's accelerators by their role, so that saved state finds its device again.
 
-    Creating it initializes no device.
+    A device's own index may change at a restart, as when a rank gets another GPU. The devices of
+    some parameters come first, then the current accelerator, then all others. Creating the order
+    initializes no device.
 
     Attributes:
         devices: the accelerators in that order.
@@ -58,15 +56,14 @@ class DeviceOrder:
         return self.devices[number if number < len(self.devices) else 0]
 
 
-# Events that any thread can use or drop without touching another device.
-#
-# CUDA creates a context of about 500 MiB on a thread's current GPU when that thread records,
-# queries, awaits or frees a ``torch.Event``. A script need not have selected its model's GPU, and
-# the garbage collector runs on its threads too.
-
-
 class StreamEvent:
-    """The end of the work that a stream has been given so far."""
+    """The end of the work that a stream has been given so far.
+
+    Any thread can use or drop it without touching another device. CUDA creates a context of about
+    500 MiB on a thread's current GPU when that thread records, queries, awaits or frees a
+    ``torch.Event``. A script need not have selected its model's GPU, and the garbage collector runs
+    on its threads too.
+    """
 
     def __init__(self, stream: torch.Stream) -> None:
         module = torch.get_device_module(stream.device)

@@ -11,7 +11,8 @@ import torch
 import xxhash
 from torch import Tensor, nn
 
-from decoupled_diloco.errors import Reason, UsageError
+from learner_client.model.placement import SHARDS
+from learner_client.model.tensors import is_dense
 from learner_client.model.views import View, whole_name, whole_shape
 
 _LOG = logging.getLogger(__name__)
@@ -23,14 +24,7 @@ ALWAYS_SHARED_ELEMENTS: Final = 1 << 22
 """Up to this many frozen elements are cheap to send, even if few elements are trainable."""
 
 _LOSSLESS_IN_FP32: Final = (torch.float32, torch.bfloat16, torch.float16)
-
-
-def check_frozen_mode(mode: str | None) -> None:
-    """Raises ``UsageError`` (``CONFIG_INVALID``) for an unknown value of ``frozen_weights``."""
-    if mode is not None and mode not in FROZEN_MODES:
-        raise UsageError(
-            Reason.CONFIG_INVALID, f"frozen_weights is {mode!r}; one of {', '.join(FROZEN_MODES)}"
-        )
+_PLAIN_CLASSES: Final = (nn.Parameter, Tensor, View)
 
 
 def shares_frozen(mode: str, model: nn.Module, names: Mapping[nn.Parameter, Sequence[str]]) -> bool:
@@ -84,24 +78,12 @@ def _base_vocabulary_size(read_config: Callable[[str], Any], name_or_path: str) 
 
 def can_share(parameter: Tensor) -> bool:
     """Whether a frozen parameter passes through the synchronizer without changing a bit."""
-    placements = getattr(parameter, "placements", None)
-    if placements is None:
-        is_plain = type(parameter.data) is Tensor and type(parameter) in (
-            nn.Parameter,
-            Tensor,
-            View,
-        )
+    if (placements := getattr(parameter, "placements", None)) is None:
+        is_plain = type(parameter.data) is Tensor and type(parameter) in _PLAIN_CLASSES
     else:
-        is_plain = all(
-            type(x).__name__ in ("Shard", "_StridedShard", "Replicate") for x in placements
-        )
-    return (
-        is_plain
-        and parameter.dtype in _LOSSLESS_IN_FP32
-        and parameter.layout is torch.strided
-        and not parameter.is_meta
-        and parameter.numel() > 0
-    )
+        is_plain = all(type(x).__name__ in (*SHARDS, "Replicate") for x in placements)
+    is_lossless = is_plain and parameter.dtype in _LOSSLESS_IN_FP32
+    return is_lossless and is_dense(parameter) and parameter.numel() > 0
 
 
 def digest_of_weights(tensor: Tensor) -> bytes | None:

@@ -7,21 +7,14 @@ string key. The rest of the state is useless without them, so they travel in its
 import contextlib
 import inspect
 import math
-from collections.abc import (
-    Callable,
-    Container,
-    Iterable,
-    Mapping,
-    MutableMapping,
-    Sequence,
-)
+from collections.abc import Callable, Container, Iterable, Mapping, MutableMapping, Sequence
 from typing import Any, Final, NamedTuple, NotRequired, TypedDict
 
 import numpy as np
 import torch
 from torch.optim import Optimizer
 
-from learner_client.model.optimizers import is_partitioned, layers_of, parameters_of, wrapped_by
+from learner_client.model.optimizers import is_partitioned, layers_of, wrapped_by
 from learner_client.model.weight_copies import has_unknown_keys
 
 GROUPS: Final = "groups"
@@ -177,11 +170,11 @@ class GroupValues:
         for i, layer in enumerate(self._layers()):
             # ZeroRedundancyOptimizer mirrors its inner groups, and overwrites them at each step.
             depth = 0 if is_partitioned(layer) else len(layers_of(layer)) - 1
-            for j, group in enumerate(getattr(layer, "param_groups", ())):
-                own = group["params"]
-                found[id(group)] = _Group(f"{i}.{j}", f"group {depth}", layer, group, own)
+            groups = getattr(layer, "param_groups", ())
+            for j, x in enumerate(groups):
+                found[id(x)] = _Group(f"{i}.{j}", f"group {depth}", layer, x, x["params"])
             if isinstance(state := getattr(layer, "state", None), dict):
-                own = list(parameters_of(layer))
+                own = [tensor for group in groups for tensor in group["params"]]
                 found[id(state)] = _Group(f"{i}", f"state {depth}", layer, state, own)
         return found.values()
 

@@ -11,11 +11,11 @@ import torch
 from torch.optim import LBFGS, SGD, Adam, AdamW, Optimizer
 
 from decoupled_diloco.codecs.base import Payload
-from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.errors import Reason, UsageError
 from learner_client.compat.prefixes import prefixes_in
 from learner_client.core.progress import note_progress
 from learner_client.model import safetensors_io, slots
-from learner_client.model.compat.scalar_probe import ScalarProbe, infer_forms
+from learner_client.model.compat.scalar_probe import Probed, infer_forms
 from learner_client.model.group_values import GROUPS, GroupValues, is_carried
 from learner_client.model.optimizers import Slots, is_partitioned, layers_of, wrapped_by
 from learner_client.model.parameters import plain_name
@@ -193,11 +193,11 @@ class OptimizerState:
             by_tensor.setdefault(local[name].parameter, []).append(name)
         built: dict[torch.Tensor, Slots] = {}
         writes = []
-        probe = None if "keys" in notes else ScalarProbe()
+        probed: Probed | None = None if "keys" in notes else {}
         for tensor, names in by_tensor.items():
             first = given[names[0]]
             stepped = local[names[0]]
-            own_forms = forms.get(names[0]) or infer_forms(first, stepped, probe)
+            own_forms = forms.get(names[0]) or infer_forms(first, stepped, probed)
             if stepped.view is None:
                 built[tensor], more = slots.unflatten(first, own_forms, stepped, may_keep=may_keep)
             else:
@@ -245,9 +245,8 @@ class OptimizerState:
         whole = {x.parameter: x._replace(view=None) for x in self._local_parameters().values()}
         for stepped in whole.values():
             (optimizer, _, parameter, _), (tensors, forms) = stepped, _flat(stepped)
-            broken = {
-                k: torch.zeros((), device="cpu") for k in tensors if not is_finite(tensors[k])
-            }
+            zero = torch.zeros((), device="cpu")
+            broken = {key: zero for key, x in tensors.items() if not is_finite(x)}
             if broken and isinstance(optimizer, LBFGS):
                 del optimizer.state[parameter]
             elif broken:
@@ -257,9 +256,7 @@ class OptimizerState:
                 for key, value in broken.items():
                     write_values(tensors[key], value)
                 # Python numbers were copied into tensors, so they must be converted back.
-                optimizer.state[parameter], _ = slots.unflatten(
-                    tensors, forms, stepped, may_keep=False
-                )
+                optimizer.state[parameter], _ = slots.unflatten(tensors, forms, stepped)
         self.groups.repair(restarted)
 
     @property
@@ -335,7 +332,7 @@ def copied(tensors: Mapping[str, torch.Tensor], *, is_private: bool = False) -> 
 
 def encode_state(state: Mapping[str, torch.Tensor]) -> Payload:
     """Encodes a captured state as one safetensors payload."""
-    tensors = safetensors_io.make_all_lazy(state)
+    tensors = safetensors_io.make_lazy(state)
     return b"".join(safetensors_io.iter_file(tensors, safetensors_io.metadata_for(notes_of(state))))
 
 
@@ -346,18 +343,8 @@ def decode_state(payload: Payload) -> dict[str, torch.Tensor]:
         DilocoError: ``CORRUPT`` if it is not valid safetensors.
     """
     reader = safetensors_io.Reader(len(payload))
-    try:
-        reader.feed(payload)
-        return reader.finish()
-    except ValueError as error:
-        raise not_safetensors(len(payload), error) from None
-
-
-def not_safetensors(num_bytes: int, error: ValueError) -> DilocoError:
-    """Returns the error for a payload that cannot be decoded."""
-    return DilocoError(
-        Reason.CORRUPT, f"inner state of {num_bytes} bytes is not safetensors: {error}"
-    )
+    reader.feed(payload)
+    return reader.finish()
 
 
 def is_finite(tensor: torch.Tensor) -> bool:

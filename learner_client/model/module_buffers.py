@@ -26,7 +26,7 @@ from learner_client.compat.prefixes import KNOWN_PREFIXES
 from learner_client.errors import some_of
 from learner_client.model.devices import LateCopy, has_streams, write_small
 from learner_client.model.parameters import ModuleParameters, plain_name
-from learner_client.model.tensors import local_tensor
+from learner_client.model.tensors import is_dense, local_tensor
 from learner_client.private_names import has_names, private_name
 
 _LOG = logging.getLogger("learner_client")
@@ -350,9 +350,7 @@ def _matching(pattern: str, names: Collection[str]) -> list[str]:
 def _is_plain(buffer: torch.Tensor) -> bool:
     """Whether this process holds all values of a buffer, in a form that safetensors can store."""
     is_whole = all(placement.is_replicate() for placement in getattr(buffer, "placements", ()))
-    if nn.parameter.is_lazy(buffer) or not is_whole or buffer.is_meta:
-        return False
-    return buffer.layout == torch.strided and not buffer.is_quantized and _is_known(buffer.dtype)
+    return is_whole and is_dense(buffer) and _is_known(buffer.dtype)
 
 
 @cache

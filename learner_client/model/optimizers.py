@@ -1,10 +1,9 @@
 """Looks through optimizer wrappers to their parameters and their state."""
 
 import re
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
-import torch
 from torch.optim import Optimizer
 
 Slots = dict[str, Any]
@@ -74,12 +73,6 @@ def has_own_state_dict(optimizer: Optimizer) -> bool:
 def is_partitioned(optimizer: Optimizer) -> bool:
     """Whether the ranks each keep a share of the state, as in ``ZeroRedundancyOptimizer``."""
     return hasattr(optimizer, "consolidate_state_dict")
-
-
-def parameters_of(optimizer: Optimizer) -> Iterator[torch.Tensor]:
-    """Yields the tensors in all parameter groups."""
-    for group in getattr(optimizer, "param_groups", ()):
-        yield from group["params"]
 
 
 def uses_muon(optimizers: Iterable[Optimizer]) -> bool:

@@ -14,22 +14,9 @@ from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.layout import Fragment, Layout, Piece, Role, TensorSpec
 from decoupled_diloco.layout.parts import impossible
 from decoupled_diloco.rpc.frozen import FrozenTensor
+from learner_client.model import checks, frozen
 from learner_client.model.buffer_pool import host_vector
-from learner_client.model.checks import (
-    CHECK_EVERY,
-    SHAPES_PER_STEP,
-    TENSORS_PER_STEP,
-    check_all_merged,
-    check_shapes,
-)
 from learner_client.model.copying import carried_over, pack
-from learner_client.model.frozen import (
-    can_share,
-    check_frozen_mode,
-    digest_of_weights,
-    resized_embeddings,
-    shares_frozen,
-)
 from learner_client.model.handles import HostCapture
 from learner_client.model.regions import Regions, WeightObserver
 from learner_client.model.tensors import local_tensor
@@ -40,7 +27,7 @@ from learner_client.model.weight_copies import WeightCopies, WeightCopiesAdapter
 _WRAPPERS: Final = frozenset({"_orig_mod", "_checkpoint_wrapped_module"})
 
 _ROUNDED_AT_ONCE: Final = 1 << 17
-"""Elements that `_round` converts at a time, so that they stay in the cache between its copies."""
+"""Elements that are rounded at a time, so that they stay in the cache between the two copies."""
 
 
 def plain_name(name: str) -> str:
@@ -82,17 +69,6 @@ class CapturesAhead(Protocol):
 
     def capture(self, fragment: Fragment, capture: HostCapture) -> None:
         """Copies a fragment as it is now; ``capture.vector`` holds it after ``capture.wait``."""
-
-
-@runtime_checkable
-class StagesAhead(Protocol):
-    """An optional method of ``Parameters``, for work on an update before the step boundary."""
-
-    def stage(self, fragment: Fragment, vector: torch.Tensor) -> None:
-        """Prepares ``write_fragment`` for this ``vector``, which may follow or be skipped.
-
-        It is called on the background thread during training, so it must not touch the model.
-        """
 
 
 @runtime_checkable
@@ -175,7 +151,11 @@ class ModuleParameters:
         check_updates: bool | Literal["strict"] | None = None,
     ) -> None:
         frozen_weights = frozen_weights or "auto"
-        check_frozen_mode(frozen_weights)
+        if frozen_weights not in frozen.FROZEN_MODES:
+            modes = ", ".join(frozen.FROZEN_MODES)
+            raise UsageError(
+                Reason.CONFIG_INVALID, f"frozen_weights is {frozen_weights!r}; one of {modes}"
+            )
         if isinstance(check_updates, str) and check_updates != "strict":
             raise UsageError(
                 Reason.CONFIG_INVALID,
@@ -184,12 +164,8 @@ class ModuleParameters:
         names: dict[nn.Parameter, list[str]] = {}
         for name, parameter in model.named_parameters(remove_duplicate=False):
             names.setdefault(parameter, []).append(plain_name(name))
-        mergeable = {p: found for p, found in names.items() if p.requires_grad or can_share(p)}
-        merged = {
-            p: found
-            for p, found in mergeable.items()
-            if p.requires_grad or frozen_weights == "shared"
-        }
+        mergeable = {p: names[p] for p in names if p.requires_grad or frozen.can_share(p)}
+        merged = {p: names[p] for p in mergeable if p.requires_grad or frozen_weights == "shared"}
         embeddings = _embeddings(model, merged, embedding_names)
         self.specs = {
             name: _spec(name, aliases, parameter, is_embedding=parameter in embeddings)
@@ -198,13 +174,10 @@ class ModuleParameters:
         self.named = {found[0]: parameter for parameter, found in mergeable.items()}
         self.module = model
         self._tensors = tuple(self.specs[found[0]] for found in merged.values())
-        self.frozen = {
-            found[0]: p
-            for p, found in names.items()
-            if p not in merged and frozen_weights != "local"
-        }
-        self.shares_frozen = shares_frozen(frozen_weights, model, names)
-        resized = resized_embeddings(model) if frozen_weights == "auto" else []
+        compared = () if frozen_weights == "local" else names
+        self.frozen = {names[p][0]: p for p in compared if p not in merged}
+        self.shares_frozen = frozen.shares_frozen(frozen_weights, model, names)
+        resized = frozen.resized_embeddings(model) if frozen_weights == "auto" else []
         self.resized = {names[parameter][0] for parameter in resized}
         self.copies = WeightCopies(optimizers, weight_copies)
         self.is_trained = {name: each.requires_grad for name, each in self.named.items()}
@@ -235,7 +208,7 @@ class ModuleParameters:
                 shared=(self.shares_frozen or name in self.resized) and name in self.specs,
             )
             for name, parameter in self.frozen.items()
-            if (digest := digest_of_weights(parameter)) is not None
+            if (digest := frozen.digest_of_weights(parameter)) is not None
         )
 
     def check_step(self, layout: Layout) -> None:
@@ -244,10 +217,11 @@ class ModuleParameters:
             # A pipeline stage has only some of the tensors, and tied ones under another name.
             names = {name for spec in layout.tensors for name in (spec.name, *spec.aliases)}
             self._merged = {id(x): k for k, x in self.named.items() if whole_name(k) in names}
-        if self._num_steps % (1 + len(self.named) // SHAPES_PER_STEP) == 0:
-            check_shapes(self._merged.values(), self.named, self.specs)
-        if self._num_steps % max(CHECK_EVERY, len(self.named) // TENSORS_PER_STEP) == 0:
-            check_all_merged(self.module, self._merged)
+        if self._num_steps % (1 + len(self.named) // checks.SHAPES_PER_STEP) == 0:
+            checks.check_shapes(self._merged.values(), self.named, self.specs)
+        walk_every = max(checks.CHECK_EVERY, len(self.named) // checks.TENSORS_PER_STEP)
+        if self._num_steps % walk_every == 0:
+            checks.check_all_merged(self.module, self._merged)
         self._num_steps += 1
 
     def weights(self, name: str) -> torch.Tensor:
@@ -265,7 +239,7 @@ class ModuleParameters:
     @contextlib.contextmanager
     def overwriting(self, fragment: int, regions: Regions) -> Iterator[list[torch.Tensor]]:
         """Yields `weights_in`, and propagates the block's writes to all their copies."""
-        check_shapes(regions.names, self.named, self.specs)
+        checks.check_shapes(regions.names, self.named, self.specs)
         self.copies.refresh()
         master_dtypes = {}
         has_copies = self.copies.may_exist(regions.parameters)
@@ -308,7 +282,10 @@ class ModuleParameters:
             capture.wait = self.transfers.read(self._weights_of(fragment), capture.vector)
 
     def stage(self, fragment: Fragment, vector: torch.Tensor) -> None:
-        """See ``StagesAhead``. For a GPU, it copies the update into pinned memory."""
+        """For a GPU, copies an update into pinned memory. Its `write_fragment` may be skipped.
+
+        It is called on the background thread during training, so it must not touch the model.
+        """
         self.transfers.stage(fragment.index, vector)
 
     def write_fragment(self, fragment: Fragment, vector: torch.Tensor) -> None:
@@ -333,9 +310,12 @@ class ModuleParameters:
         if all(dtype in (torch.float32, torch.float64) for dtype in dtypes):
             return vector
         view = host_vector(vector.numel())
-        parts = zip(_parts(fragment, vector), _parts(fragment, view), dtypes, strict=True)
-        for (_, source), (_, target), dtype in parts:
-            _round(source.view(-1), dtype, out=target.view(-1))
+        sizes = [piece.num_elements for piece in fragment.pieces]
+        sources, targets = (x.split_with_sizes(sizes) for x in (vector, view))
+        for source, target, dtype in zip(sources, targets, dtypes, strict=True):
+            for at in range(0, len(source), _ROUNDED_AT_ONCE):
+                part = slice(at, at + _ROUNDED_AT_ONCE)
+                target[part].copy_(source[part].to(dtype))
         return view
 
     def note_for_push(self, fragment: int, names: Collection[str]) -> None:
@@ -375,24 +355,10 @@ def _index(piece: Piece) -> tuple[slice, ...]:
     return (*[slice(None)] * piece.dim, slice(piece.start, piece.stop)) if piece.shape else ()
 
 
-def _round(vector: torch.Tensor, dtype: torch.dtype, *, out: torch.Tensor) -> None:
-    """Writes an fp32 vector, rounded to ``dtype``, into ``out`` in one pass over memory."""
-    for at in range(0, vector.numel(), _ROUNDED_AT_ONCE):
-        part = slice(at, at + _ROUNDED_AT_ONCE)
-        out[part].copy_(vector[part].to(dtype))
-
-
 def _shift(copy: torch.Tensor, before: torch.Tensor, after: torch.Tensor) -> None:
     """Shifts a weight copy by the weights' change. Non-finite elements get the new weights."""
     copy.add_((after.float() - before.float()).to(copy.device))
     copy.copy_(torch.where(copy.isfinite(), copy, after.to(copy)))
-
-
-def _parts(fragment: Fragment, vector: torch.Tensor) -> Iterator[tuple[Piece, torch.Tensor]]:
-    """Yields each piece with its slice of the vector, in the piece's shape."""
-    parts = vector.split_with_sizes([piece.num_elements for piece in fragment.pieces])
-    for piece, part in zip(fragment.pieces, parts, strict=True):
-        yield piece, part.view(piece.shape)
 
 
 def _spec(

@@ -10,7 +10,7 @@ from decoupled_diloco.layout.parts import impossible
 from learner_client.model.boxes import AnyBox, Box, whole_box
 from learner_client.model.tensors import local_tensor
 
-_SHARDS: Final = ("Shard", "_StridedShard")
+SHARDS: Final = ("Shard", "_StridedShard")
 
 
 class FlatRange(NamedTuple):
@@ -107,7 +107,7 @@ def _is_next(placement: Any, num_cuts: list[int]) -> bool:  # noqa: ANN401 - of 
     FSDP2 over tensor or expert parallelism comes first in the mesh but cuts last. Its
     ``split_factor`` is the number of pieces that the dimension has by then.
     """
-    if type(placement).__name__ not in _SHARDS:
+    if type(placement).__name__ not in SHARDS:
         return False
     num_before = num_cuts[placement.dim]
     return bool(getattr(placement, "split_factor", num_before) == num_before)

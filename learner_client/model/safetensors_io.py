@@ -9,7 +9,7 @@ import json
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from functools import cache
+from functools import cache, partial
 from math import prod
 from typing import Any, Final
 
@@ -19,7 +19,7 @@ import safetensors.torch
 import torch
 
 from decoupled_diloco.codecs.base import Payload
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from learner_client.model.handles import Handle
 
 _LENGTH_BYTES: Final = 8
@@ -123,24 +123,44 @@ def specs_of(header: bytes, data_bytes: int) -> tuple[list[Spec], dict[str, Any]
     """Returns the tensors and notes of an untrusted header that ``data_bytes`` follow.
 
     Raises:
-        ValueError: the header is invalid.
+        DilocoError: ``CORRUPT`` if the header is invalid.
     """
+    specs: list[Spec] = []
+    position = 0
     try:
         described = dict(json.loads(header[_LENGTH_BYTES:]).items())
         notes = notes_in(described.pop("__metadata__", None) or {})
-        return _read_header(described, data_bytes), notes
-    except (KeyError, TypeError, AttributeError, RecursionError) as error:
-        raise ValueError(f"its header is invalid ({type(error).__name__})") from None
+        # In their stored order, the tensors must tile the data exactly.
+        for name, fields in sorted(described.items(), key=lambda item: item[1]["data_offsets"]):
+            shape = list(fields["shape"])
+            dtype = _dtypes_by_code()[fields["dtype"]]
+            if len(shape) > _MAX_DIMENSIONS or not all(type(n) is int and n >= 0 for n in shape):
+                raise _corrupt(f"{name[:80]!r} has an invalid shape")
+            end = position + prod(shape) * dtype.itemsize
+            if fields["data_offsets"] != [position, end]:
+                raise _corrupt(f"the offsets of {name[:80]!r} do not fit its shape and position")
+            specs.append((name, shape, dtype))
+            position = end
+    except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
+        raise _corrupt(f"its header is invalid ({repr(error)[:200]})") from None
+    if position != data_bytes:
+        raise _corrupt(f"its tensors do not add up to {data_bytes} bytes")
+    return specs, notes
 
 
-def make_lazy(name: str, look_up: Callable[[], torch.Tensor]) -> LazyTensor:
-    """Describes a CPU tensor without keeping it alive."""
-    return LazyTensor(name, tuple(look_up().shape), look_up().dtype, lambda: look_up().contiguous())
+def make_lazy(tensors: Mapping[str, torch.Tensor], prefix: str = "") -> list[LazyTensor]:
+    """Describes CPU tensors, each of which is looked up and made contiguous when it is written.
 
+    The result thus keeps no tensor alive that the mapping has let go.
+    """
 
-def make_all_lazy(tensors: Mapping[str, torch.Tensor]) -> list[LazyTensor]:
-    """Describes CPU tensors, each of which is made contiguous only when it is written."""
-    return [LazyTensor(name, tuple(x.shape), x.dtype, x.contiguous) for name, x in tensors.items()]
+    def load(name: str) -> torch.Tensor:
+        return tensors[name].contiguous()
+
+    return [
+        LazyTensor(prefix + name, tuple(tensor.shape), tensor.dtype, partial(load, name))
+        for name, tensor in tensors.items()
+    ]
 
 
 def iter_slices(
@@ -156,7 +176,8 @@ def iter_slices(
 class Reader:
     """Reads an untrusted safetensors payload in pieces, straight into new CPU tensors.
 
-    A tensor is allocated when its first byte arrives.
+    A tensor is allocated when its first byte arrives. Both methods raise ``CORRUPT`` if the payload
+    is not valid safetensors.
 
     Args:
         num_bytes: size of the payload. It bounds the memory that the header can claim.
@@ -170,27 +191,19 @@ class Reader:
         self._unfilled = np.empty(0, np.uint8)
 
     def feed(self, data: Payload) -> None:
-        """Takes the next bytes.
-
-        Raises:
-            ValueError: the payload is not valid safetensors.
-        """
+        """Takes the next bytes."""
         rest = np.frombuffer(data, np.uint8)
         while len(rest):
             if not self._has_room():
-                raise ValueError("bytes follow the last tensor")
+                raise _corrupt("bytes follow the last tensor")
             size = min(len(rest), len(self._unfilled))
             self._unfilled[:size] = rest[:size]
             self._unfilled, rest = self._unfilled[size:], rest[size:]
 
     def finish(self) -> NotedTensors:
-        """Returns the tensors by name.
-
-        Raises:
-            ValueError: the payload is incomplete or not valid safetensors.
-        """
+        """Returns the tensors by name, once the payload is complete."""
         if self._has_room():
-            raise ValueError("it ends early")
+            raise _corrupt("it ends early")
         return self._tensors
 
     def _has_room(self) -> bool:
@@ -209,7 +222,7 @@ def _buffers_to_fill(
     yield (length := np.empty(_LENGTH_BYTES, np.uint8))
     header_bytes = int.from_bytes(length.tobytes(), "little")
     if header_bytes > min(num_bytes - _LENGTH_BYTES, _MAX_HEADER_BYTES):
-        raise ValueError(f"its header claims {header_bytes} bytes")
+        raise _corrupt(f"its header claims {header_bytes} of its {num_bytes} bytes")
     yield (header := np.empty(header_bytes, np.uint8))
     start = length.tobytes() + header.tobytes()
     specs, tensors.notes = specs_of(start, num_bytes - len(start))
@@ -223,28 +236,13 @@ def _allocate(
         try:
             tensors[name] = tensor = torch.empty(shape, dtype=dtype, device="cpu")
         except (RuntimeError, TypeError) as error:
-            raise ValueError(f"{name[:80]!r} cannot be allocated: {error}") from None
+            raise _corrupt(f"{name[:80]!r} cannot be allocated: {error}") from None
         if tensor.numel():
             yield tensor.view(-1).view(torch.uint8).numpy()
 
 
-def _read_header(header: Mapping[str, Any], data_bytes: int) -> list[Spec]:
-    """Returns name, shape and dtype in stored order. The tensors must tile the data exactly."""
-    specs: list[Spec] = []
-    position = 0
-    for name, fields in sorted(header.items(), key=lambda item: item[1]["data_offsets"]):
-        shape = list(fields["shape"])
-        dtype = _dtypes_by_code()[fields["dtype"]]
-        if len(shape) > _MAX_DIMENSIONS or not all(type(n) is int and n >= 0 for n in shape):
-            raise ValueError(f"{name[:80]!r} has an invalid shape")
-        end = position + prod(shape) * dtype.itemsize
-        if fields["data_offsets"] != [position, end]:
-            raise ValueError(f"the offsets of {name[:80]!r} do not fit its shape and position")
-        specs.append((name, shape, dtype))
-        position = end
-    if position != data_bytes:
-        raise ValueError(f"its tensors do not add up to {data_bytes} bytes")
-    return specs
+def _corrupt(why: str) -> DilocoError:
+    return DilocoError(Reason.CORRUPT, f"the inner state is not safetensors: {why}")
 
 
 @cache

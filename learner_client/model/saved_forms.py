@@ -239,22 +239,22 @@ def _describe_adapters(model: nn.Module, shapes: Shapes) -> dict[str, Adapter]:
     if (peft := sys.modules.get("peft")) is None:
         return {}
     tensors = _tensors_of(model)
-    candidates = (
-        x for x in model.modules() if isinstance(x, peft.PeftModel) or "peft_config" in vars(x)
-    )
-    if (tuned := next(candidates, None)) is None:
+    modules = model.modules()
+    found = (x for x in modules if isinstance(x, peft.PeftModel) or "peft_config" in vars(x))
+    tuned: Any = next(found, None)
+    if tuned is None:
         return {}
     inner = _tensors_of(tuned)
     learned = {id(x) for x in tensors.values() if x.requires_grad}
-    learned |= {id(x) for x in (*_running_statistics(tuned), *resized_embeddings(tuned))}
+    norms = (x for x in tuned.modules() if getattr(x, "track_running_stats", False))
+    learned |= {id(x) for norm in norms for x in norm.buffers(recurse=False)}
+    learned |= set(map(id, resized_embeddings(tuned)))
     if not learned <= set(map(id, inner.values())):
         raise ValueError("the model trains tensors outside of its PEFT model")
     recorder = RecipeRecorder()
     stand_ins = _stand_ins(recorder, tensors, shapes)
     state = {name: stand_ins[id(tensor)] for name, tensor in inner.items()}
-    saved = {
-        name: _saved_by_peft(peft, tuned, name, state, recorder) for name in _configs_of(tuned)
-    }
+    saved = {name: _saved_by_peft(tuned, name, state, recorder) for name in tuned.peft_config}
     used = {
         name: {id(tensors[source]) for recipe in recipes.values() for source in sources_of(recipe)}
         for name, recipes in saved.items()
@@ -279,15 +279,11 @@ def _describe_adapters(model: nn.Module, shapes: Shapes) -> dict[str, Adapter]:
 
 
 def _saved_by_peft(
-    peft: Any,  # noqa: ANN401 - an optional library
-    tuned: nn.Module,
-    name: str,
-    state: Mapping[str, Tensor],
-    recorder: RecipeRecorder,
+    tuned: nn.Module, name: str, state: Mapping[str, Tensor], recorder: RecipeRecorder
 ) -> dict[str, Recipe]:
     # "auto" would also save frozen embeddings that the base model has, and the run does not hold.
     with torch.no_grad(), recorder.recording():
-        saved = peft.get_peft_model_state_dict(
+        saved = sys.modules["peft"].get_peft_model_state_dict(
             tuned, dict(state), adapter_name=name, save_embedding_layers=False
         )
     recipes = {plain_name(key): recorder.recipe_of(value) for key, value in saved.items()}
@@ -296,19 +292,9 @@ def _saved_by_peft(
     return {key: recipe for key, recipe in recipes.items() if recipe is not None}
 
 
-def _running_statistics(model: nn.Module) -> Iterator[Tensor]:
-    for module in model.modules():
-        if getattr(module, "track_running_stats", False):
-            yield from module.buffers(recurse=False)
-
-
-def _configs_of(tuned: Any) -> Mapping[str, Any]:  # noqa: ANN401 - a model of PEFT
-    return dict(tuned.peft_config)
-
-
 def _config_of(tuned: Any, name: str) -> dict[str, Any]:  # noqa: ANN401 - a model of PEFT
     """Returns the configuration as ``save_pretrained`` completes it."""
-    config = _configs_of(tuned)[name].to_dict() | {"inference_mode": True}
+    config = tuned.peft_config[name].to_dict() | {"inference_mode": True}
     base = tuned.get_base_model() if hasattr(tuned, "get_base_model") else tuned
     config["base_model_name_or_path"] = (
         config.get("base_model_name_or_path") or vars(base).get("name_or_path") or None

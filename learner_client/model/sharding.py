@@ -3,7 +3,7 @@
 import bisect
 import functools
 import itertools
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable
 from typing import NamedTuple
 
 from learner_client.core.rank_table import Column, cells_of
@@ -101,11 +101,8 @@ def sharding_of(*columns: Column[Box]) -> Sharding:
     return Sharding(Shard(box, rank, i) for rank, i, box in cells_of(columns))
 
 
-class Holders(Mapping[Box, Sequence[Holder]]):
-    """One tensor's sharding and names, which give the holders of each box that is not empty.
-
-    Iterating takes time for each rank, so work on all tensors should go by their ``sharding``.
-    """
+class Holders:
+    """One tensor's sharding, and the names that the ranks have for it."""
 
     __slots__ = ("names", "sharding")
 
@@ -113,14 +110,10 @@ class Holders(Mapping[Box, Sequence[Holder]]):
         self.sharding = sharding
         self.names = tuple(names)
 
-    def __getitem__(self, box: Box) -> list[Holder]:
-        return [Holder(x.rank, self.name_of(x), x.is_source) for x in self.sharding.by_box[box]]
-
-    def __iter__(self) -> Iterator[Box]:
-        return iter(self.sharding.by_box)
-
-    def __len__(self) -> int:
-        return len(self.sharding.by_box)
+    def list_sources(self) -> list[list[Holder]]:
+        """Returns the sources of each box that is not empty. It takes time for each rank."""
+        by_box = self.sharding.sources.values()
+        return [[Holder(x.rank, self.name_of(x)) for x in shards] for shards in by_box]
 
     def name_of(self, shard: Shard) -> str:
         """Returns the name that a shard has on its rank."""

@@ -70,11 +70,7 @@ def flatten(slots: Slots, stepped: Stepped) -> tuple[dict[str, Tensor], Forms]:
 
 
 def unflatten(
-    tensors: Mapping[str, Tensor],
-    forms: Forms,
-    stepped: Stepped,
-    *,
-    may_keep: bool,
+    tensors: Mapping[str, Tensor], forms: Forms, stepped: Stepped, *, may_keep: bool = False
 ) -> tuple[Slots, list[tuple[Tensor, Tensor]]]:
     """Reverses `flatten`, and changes nothing yet.
 
@@ -113,7 +109,8 @@ def unflatten(
             # torchao's low-bit optimizers keep a tensor subclass, which only they can create.
             if hasattr(optimizer, "_new_buffer") and values.ndim:
                 target = optimizer._new_buffer(parameter, key == "exp_avg")
-            if may_keep and type(target) is Tensor and _place_of(target) == _place_of(values):
+            is_keepable = may_keep and type(target) is Tensor and target.device == values.device
+            if is_keepable and target.stride() == values.stride():
                 return values
         writes.append((target, values))
         return target
@@ -128,15 +125,15 @@ def unflatten_views(
     """Like `unflatten`, for the states of the views of one tensor. What no view has becomes 0."""
     stepped = states[0][0]
     whole = dict[str, Tensor]()
-    cut_keys = {key for x, own in states for key in own if key != "step"} - {
-        key for x, own in states for key in own if x.view is None or own[key].shape != x.view.shape
-    }
-    for _, own in states:
+    uncut = {"step"}
+    for (*_, view), own in states:
         whole |= own
+        uncut |= {key for key, x in own.items() if view is None or x.shape != view.shape}
+    cut_keys = whole.keys() - uncut
     for key in cut_keys:
         zero = whole[key].new_zeros(())
         whole[key] = zero.expand(local_tensor(stepped.parameter).shape)
-    built, writes = unflatten(whole, forms, stepped, may_keep=False)
+    built, writes = unflatten(whole, forms, stepped)
     targets, _ = flatten(built, stepped)
     for (*_, view), own in states:
         assert view is not None
@@ -209,7 +206,3 @@ def _blank(values: Tensor, parameter: Any, form: Mapping[str, Any], device: torc
         blank, mesh, placements, shape=whole.shape, stride=whole.stride()
     )
     return spread.to(device)  # from_local moves offloaded state to the mesh's device.
-
-
-def _place_of(tensor: Tensor) -> tuple[torch.device, tuple[int, ...]]:
-    return tensor.device, tensor.stride()

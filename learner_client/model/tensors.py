@@ -67,6 +67,12 @@ def spread_elements(tensor: Tensor, count: int = NUM_SPREAD) -> Tensor:
     return local.take(torch.arange(0, local.numel(), stride, device=local.device))
 
 
+def is_dense(tensor: Tensor) -> bool:
+    """Whether a tensor has values, and stores each of them as an ordinary number."""
+    is_unset = torch.nn.parameter.is_lazy(tensor) or tensor.is_meta
+    return not is_unset and tensor.layout == torch.strided and not tensor.is_quantized
+
+
 def is_encoded(tensor: Tensor) -> bool:
     """Whether a tensor, or this rank's shard of a DTensor, implements its own operators."""
     return type(local_tensor(tensor)).__torch_dispatch__ is not Tensor.__torch_dispatch__

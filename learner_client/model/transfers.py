@@ -39,6 +39,10 @@ class _Run(NamedTuple):
     part: Tensor
 
 
+_Runs = dict[SideStream | None, list[_Run]]
+"""Runs by their stream. Those under None may be read and written at once."""
+
+
 class _Arrival:
     """Copies a vector out of its pinned buffers, when it is read or the buffers are needed."""
 
@@ -184,10 +188,8 @@ class Transfers:
         if side is not None and staged.buffers:
             before = () if pushed is None else pushed.buffers or side.pin([pushed.vector])
             side.to_device(staged.buffers, tensors, before)
-        elif pushed is None:
-            _write_runs(divided)
         else:
-            _carry_runs_over(divided, self._divide(tensors, pushed.vector))
+            _write_runs(divided, {} if pushed is None else self._divide(tensors, pushed.vector))
 
     def copy(self, pairs: Sequence[tuple[Tensor, Tensor]]) -> None:
         """Copies (target, source) pairs. Sources on the host reach their device in one transfer."""
@@ -196,7 +198,7 @@ class Transfers:
             targets, sources = zip(*uploads, strict=True)
             vector = host_vector(sum(x.numel() for x in sources))
             pack(sources, vector)
-            _write_runs(self._divide(targets, vector))
+            _write_runs(self._divide(targets, vector), pushed={})
 
     def _expect(self, vector: Tensor) -> None:
         """Announces an update's size to a model's only device, before the join's first write."""
@@ -207,13 +209,10 @@ class Transfers:
         """Whether there are tensors, and no device is involved in copying them."""
         return bool(tensors) and not self._sides and all(map(_IS_CPU, tensors))
 
-    def _divide(
-        self, tensors: Sequence[Tensor], vector: Tensor
-    ) -> dict[SideStream | None, list[_Run]]:
-        """Groups the runs by their stream. Runs under None may be read and written at once."""
+    def _divide(self, tensors: Sequence[Tensor], vector: Tensor) -> _Runs:
         if self._are_on_host(tensors):
             return {None: [_Run(tensors, vector)]}
-        divided: dict[SideStream | None, list[_Run]] = {}
+        divided: _Runs = {}
         at = 0
         for device, found in itertools.groupby(tensors, attrgetter("device")):
             run = list(found)
@@ -234,28 +233,19 @@ class Transfers:
         return self._sides.get(device)
 
 
-def _write_runs(divided: dict[SideStream | None, list[_Run]]) -> None:
-    for side, runs in divided.items():
-        if side is None:
-            for run in runs:
-                unpack(run.part, run.tensors)
-        else:
-            side.to_device(side.pin([run.part for run in runs]), _tensors_in(runs))
-
-
-def _carry_runs_over(
-    published: dict[SideStream | None, list[_Run]], pushed: dict[SideStream | None, list[_Run]]
-) -> None:
-    """Like `_write_runs`, but the tensors keep what has changed since they were pushed."""
+def _write_runs(published: _Runs, pushed: _Runs) -> None:
+    """Writes each run's part. With ``pushed`` parts, the tensors keep what has changed since."""
     for side, runs in published.items():
-        before = [run.part for run in pushed[side]]
-        if side is None:
-            for run, part in zip(runs, before, strict=True):
-                tensors = run.tensors
-                carry_over(tensors, cut_like(part, tensors), cut_like(run.part, tensors))
-        else:
+        before = [run.part for run in pushed.get(side, ())]
+        if side is not None:
             buffers = side.pin([run.part for run in runs])
             side.to_device(buffers, _tensors_in(runs), side.pin(before))
+        elif before:
+            for (tensors, new), old in zip(runs, before, strict=True):
+                carry_over(tensors, cut_like(old, tensors), cut_like(new, tensors))
+        else:
+            for run in runs:
+                unpack(run.part, run.tensors)
 
 
 def _tensors_in(runs: Iterable[_Run]) -> list[Tensor]:

@@ -13,14 +13,7 @@ from typing import Final
 from torch import Tensor, nn
 
 from decoupled_diloco.layout.parts import impossible
-from learner_client.model.boxes import (
-    Box,
-    boxes_between,
-    index_within,
-    intersection,
-    volume,
-    whole_box,
-)
+from learner_client.model.boxes import Box, boxes_between, index_within, intersection, whole_box
 from learner_client.model.placement import FlatRange, Placement, default_placement
 from learner_client.model.tensors import local_tensor
 
@@ -200,7 +193,7 @@ def _cut_for(memory: FlatRange, shape: tuple[int, ...], outer: Box, box: Box) ->
         return lambda tensor: local_tensor(tensor)[index]
     first = sum(start * prod(shape[dim + 1 :]) for dim, (start, _) in enumerate(outer))
     at = memory.at + first - memory.start
-    size = volume(outer)
     sizes = [stop - start for start, stop in outer]
+    size = prod(sizes)
     index = index_within(box, outer)
     return lambda tensor: local_tensor(tensor).view(-1)[at : at + size].view(sizes)[index]

@@ -57,11 +57,10 @@ class CloseState:
 
     def __init__(self, layers: Sequence[Optimizer], warn: Warn = lambda *_: None) -> None:
         self._layers = layers
-        self._warn = warn
+        self._warn_once = functools.cache(warn)
         self._is_master: dict[tuple[int, str], bool] = {}
         """Has an item for each copy that was found, by the optimizer's index and the state key."""
         self._pending: dict[tuple[int, str], LateCopy] = {}
-        self._reported: set[tuple[type, str]] = set()
 
     def search(self, *, has_grown: bool) -> None:
         """Samples state that may be a copy. If the state ``has_grown``, it is judged at once."""
@@ -88,19 +87,14 @@ class CloseState:
             for key, value in state_of(layer).get(parameter, {}).items():
                 is_copy = (index, key) in self._is_master and fits(value, parameter)
                 if is_copy and local_tensor(value).data_ptr() not in known:
-                    self._report(layer, key)
+                    self._warn_once(
+                        Reason.COPIES_GUESSED,
+                        f"the state {key!r} of {type(layer).__name__} is close to the weights, so "
+                        "the fleet's updates move it with them. If it is a copy that they must "
+                        "reach, name it with weight_copies=... (docs/training-loop.md). If it must "
+                        "stay as it is, pass weight_copies=lambda p: p",
+                    )
                     yield value, self._is_master[index, key]
-
-    def _report(self, optimizer: Optimizer, key: str) -> None:
-        if (type(optimizer), key) not in self._reported:
-            self._reported.add((type(optimizer), key))
-            self._warn(
-                Reason.COPIES_GUESSED,
-                f"the state {key!r} of {type(optimizer).__name__} is close to the weights, so the "
-                "fleet's updates move it with them. If it is a copy that they must reach, name it "
-                "with weight_copies=... (docs/training-loop.md). If it must stay as it is, pass "
-                "weight_copies=lambda p: p",
-            )
 
     def _judge(self, keys: Sequence[tuple[int, str]]) -> None:
         for key in keys:
@@ -226,27 +220,18 @@ class WeightCopies:
             yield copy, index == 0 and is_more_precise(copy, parameter)
 
     def _from_optimizers(self, parameter: Tensor) -> list[tuple[Tensor, bool]]:
-        found = list(self._from_keys(parameter))
+        found = [(self._grouped[parameter], True)] if parameter in self._grouped else []
+        for layer in self.layers:
+            for key, value in state_of(layer).get(parameter, {}).items():
+                is_precise = getattr(value, "dtype", None) in _FULL_PRECISION
+                is_master = is_precise and "master" in str(key)
+                is_known = is_master or _is_known_key(type(layer).__name__, key)
+                if is_known and fits(value, parameter) and not is_origin(layer, key):
+                    found.append((value, is_master))
         if self.finder is not None and self.finder.has_found():
             known = {local_tensor(x).data_ptr() for x in (parameter, *(x for x, _ in found))}
             found += self.finder.copies_of(parameter, known)
         return found
-
-    def _from_keys(self, parameter: Tensor) -> Iterator[tuple[Tensor, bool]]:
-        if parameter in self._grouped:
-            yield self._grouped[parameter], True
-        for layer in self.layers:
-            for key, value in state_of(layer).get(parameter, {}).items():
-                is_master = (
-                    "master" in str(key) and getattr(value, "dtype", None) in _FULL_PRECISION
-                )
-                is_known = (
-                    is_master
-                    or key in KNOWN_KEYS
-                    or _gives_evaluation_weights(type(layer).__name__, key)
-                )
-                if is_known and fits(value, parameter) and not is_origin(layer, key):
-                    yield value, is_master
 
 
 def adapted_copies(adapter: WeightCopiesAdapter | None, parameter: Tensor) -> Sequence[Tensor]:
@@ -259,10 +244,11 @@ def adapted_copies(adapter: WeightCopiesAdapter | None, parameter: Tensor) -> Se
 
 @functools.lru_cache  # Every copy of a fragment asks this, and the keys rarely change.
 def _may_name_copies(optimizer_class: str, keys: frozenset[str]) -> bool:
-    return any(
-        "master" in str(key) or key in KNOWN_KEYS or _gives_evaluation_weights(optimizer_class, key)
-        for key in keys
-    )
+    return any("master" in str(key) or _is_known_key(optimizer_class, key) for key in keys)
+
+
+def _is_known_key(optimizer_class: str, key: str) -> bool:
+    return key in KNOWN_KEYS or _gives_evaluation_weights(optimizer_class, key)
 
 
 def _gives_evaluation_weights(optimizer_class: str, key: str) -> bool:
@@ -341,12 +327,9 @@ def _sample_state(optimizer: Optimizer) -> dict[str, list[tuple[Tensor, Tensor]]
 
 def _are_close(pairs: Sequence[tuple[Tensor, Tensor]]) -> bool:
     # Against the variance, not the norm: constant state must not pass for constant weights.
-    distance = sum(
-        float((state.float() - weights.float()).square().sum()) for state, weights in pairs
-    )
-    variance = sum(
-        float((weights.float() - weights.float().mean()).square().sum()) for _, weights in pairs
-    )
+    floats = [(state.float(), weights.float()) for state, weights in pairs]
+    distance = sum(float((state - weights).square().sum()) for state, weights in floats)
+    variance = sum(float((weights - weights.mean()).square().sum()) for _, weights in floats)
     return distance < _MAX_DISTANCE * variance
 
 

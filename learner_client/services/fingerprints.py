@@ -22,7 +22,7 @@ import torch
 from torch import Tensor, nn
 
 from decoupled_diloco.values.fingerprints import Opening
-from learner_client.data.contents import MAX_VALUES, checksum, thin_out, values_in
+from learner_client.data.loaders.inspection import MAX_VALUES, checksum, thin_out, values_in
 from learner_client.model.devices import LateCopy, has_streams, is_capturing
 from learner_client.model.tensors import local_tensor
 from learner_client.private_names import private_name

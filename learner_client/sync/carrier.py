@@ -34,7 +34,6 @@ from learner_client.model.parameters import (
     KeepsSteps,
     ModuleParameters,
     Parameters,
-    StagesAhead,
     write_keeping_steps,
 )
 from learner_client.model.tensors import bytes_of, floats_of
@@ -179,7 +178,6 @@ class ProcessCarrier(Carrier[torch.Tensor, HostCapture, Floats]):
         self._parameters = parameters
         # These abilities are optional for a script's own ``Parameters``.
         self._capturing = parameters if isinstance(parameters, CapturesAhead) else None
-        self._staging = parameters if isinstance(parameters, StagesAhead) else None
         self._keeping = parameters if isinstance(parameters, KeepsSteps) else None
         if type(parameters) is not ModuleParameters:
             # The script's code sees the vectors, so forked loader workers must inherit them.
@@ -296,8 +294,8 @@ class ProcessCarrier(Carrier[torch.Tensor, HostCapture, Floats]):
 
     def _stage(self, fragment: Fragment, published: torch.Tensor) -> torch.Tensor:
         """Lets the parameters prepare a copy for `write`, such as by pinning, and returns it."""
-        if self._staging is not None:
-            self._staging.stage(fragment, published)
+        if isinstance(self._parameters, ModuleParameters):
+            self._parameters.stage(fragment, published)
         return published
 
 

@@ -83,7 +83,7 @@ class Leaser:
             clock=self._link.clock(),
             data_length=data.length,
             returned=source_leases_to(returned),
-            wishes=[wish_to(x, data.find_script_seed(x.source.name)) for x in wishes],
+            wishes=map(wish_to, wishes),
             place=None if place is None else place_to(place),
         )
         return with_flags(request)

@@ -35,10 +35,10 @@ def source_leases_to(leases: _BySource) -> list[pb.SourceLeases]:
     ]
 
 
-def wish_to(wish: Wish, script_seed: str) -> pb.LeaseWish:
+def wish_to(wish: Wish) -> pb.LeaseWish:
     """Returns the message of a wish."""
     fields: dict[str, Any] = wish._asdict() | {"source": source_to(wish.source)}
-    return pb.LeaseWish(script_seed=script_seed, **fields)
+    return pb.LeaseWish(**fields)
 
 
 def place_to(place: ScriptPlace) -> pb.ScriptPlace:

@@ -21,7 +21,7 @@ from typing import Final, NamedTuple
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.settings import RunSettings
-from decoupled_diloco.values.data_sources import MAX_LEASE_SAMPLES, DataSource
+from decoupled_diloco.values.data_sources import MAX_LEASE_SAMPLES, DataSource, is_nameless
 from learner_client.data.leases.samples import Run, SourceSamples
 from learner_client.data.leases.values import Lease, SavedQueue, Wish
 
@@ -187,7 +187,8 @@ class LeaseQueue:
             # With leases of whole steps, only one site ends a pass with a partial step.
             per_step = per_batch * max(round(self.per_step / self.per_batch), 1)
             num_samples += -num_samples % per_step
-        return Wish(self._describe_wish(), num_samples, first, self.stop)
+        script_seed = self.declared.seed if is_nameless(self.name) else ""
+        return Wish(self._describe_wish(), num_samples, first, self.stop, script_seed)
 
     def _describe_wish(self) -> DataSource:
         """Returns the source for a lease request: the run's record plus the script's additions."""

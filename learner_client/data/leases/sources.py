@@ -99,10 +99,9 @@ class LeasedSources:
 
     def open(self, source: DataSource) -> LeaseQueue:
         """Returns the queue of a source, which it adds if necessary."""
-        queue = self.queues.get(source.name)
-        is_new = queue is None
-        if queue is None:
-            queue = self.queues[source.name] = LeaseQueue(source)
+        if is_new := source.name not in self.queues:
+            self.queues[source.name] = LeaseQueue(source)
+        queue = self.queues[source.name]
         # A script that gives the default source a name continues it, and never replaces it.
         is_continued = source.given_name and not queue.is_recorded
         if (is_new or is_continued) and source.name in self.listed:

@@ -33,12 +33,16 @@ class Lease:
 
 
 class Wish(NamedTuple):
-    """A request for a lease of about ``num_samples`` between two positions; 0 sets no limit."""
+    """A request for a lease of about ``num_samples`` between two positions; 0 sets no limit.
+
+    ``script_seed`` is the script's shuffle seed for unnamed data, and empty for a named source.
+    """
 
     source: DataSource
     num_samples: int
     first: int = 0
     stop: int = 0
+    script_seed: str = ""
 
 
 @frequent

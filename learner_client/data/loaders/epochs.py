@@ -25,7 +25,6 @@ from typing import Any
 import torch
 from torch.utils.data import BatchSampler, DataLoader, IterableDataset
 
-from learner_client.data import contents
 from learner_client.data.cursor import empty_loader_error, epoch_of, loader_parts, set_epoch
 from learner_client.data.loaders import inspection, samples
 from learner_client.data.loaders.draws import GLOBAL, Draws, Generators
@@ -249,7 +248,7 @@ class Epochs[T]:
             first_indices = list(itertools.islice(indices, start.size))
         del indices, peeked, source  # Otherwise they would keep all skipped indices.
         if not first_indices or not (
-            is_forced or contents.checksum(first_indices) == start.indices
+            is_forced or inspection.checksum(first_indices) == start.indices
         ):
             if is_first_pass and not draws.states:  # A second pass may give other indices.
                 self._unused_pass = items
@@ -390,17 +389,12 @@ class Epochs[T]:
             shuffle_seed=shuffle_seed,
             draws=draws.states,
             size=len(indices),
-            indices=contents.checksum(indices),
+            indices=inspection.checksum(indices),
             share=self.share,
             length=self.length,
             batch_size=self.batch_size,
             global_seed=torch.initial_seed(),
         )
-
-    @property
-    def is_shuffled_globally(self) -> bool:
-        """Whether the order of the current epoch came from a global generator."""
-        return self.start is not None and any(name in GLOBAL for name in self.start.draws)
 
     @contextlib.contextmanager
     def _seed_samplers(self, seed: int | None, epoch: int) -> Iterator[None]:

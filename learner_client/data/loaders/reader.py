@@ -321,8 +321,8 @@ class Reader[T](Cursor[T]):
             shuffle_seed = self._loaded.bare_count.choose_seed(shuffle_seed)
         epochs.skip(num_batches, draws, shuffle_seed)
         self.num_skipped = num_batches
-        is_drawn_anew = not known and epochs.is_indexed and epochs.is_shuffled_globally
-        if self.start and num_left and is_drawn_anew:
+        is_drawn_anew = not known and epochs.start and epochs.start.is_shuffled_globally
+        if self.start and num_left and epochs.is_indexed and is_drawn_anew:
             self._warn(
                 f"batches() skips {num_left} batches of an order that is drawn anew, so this epoch "
                 "may repeat samples; pass shuffle_seed=learner.shard for an order that recurs",

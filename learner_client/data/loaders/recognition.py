@@ -23,7 +23,6 @@ from torch.utils.data import DataLoader
 
 from learner_client.data.cursor import loader_parts
 from learner_client.data.loaders import inspection
-from learner_client.data.loaders.draws import GLOBAL
 from learner_client.data.loaders.epochs import Epochs
 from learner_client.data.record import EpochStart, LoaderPosition, Place
 
@@ -92,7 +91,8 @@ def _match_share(
     """
     doubt = "the data is divided among other learners, ranks or workers than before"
     ratio = Fraction(start.share[1], epochs.share[1])
-    if start.share[0] != epochs.share[0] and not _has_same_seeds(epochs, start):
+    has_other_global = start.is_shuffled_globally and start.global_seed != torch.initial_seed()
+    if start.share[0] != epochs.share[0] and (has_other_global or start.seeds != epochs.seeds):
         # An added rank must not repeat another's order.
         start = replace(start, draws={}, shuffle_seed=epochs.seeds[-1])
     if start.length == epochs.length:
@@ -111,13 +111,6 @@ def _match_share(
     place = place._replace(num_samples=math.floor(place.num_samples * ratio))
     epochs.compare(start, place, is_forced=True)
     return Continuation(place, doubt)
-
-
-def _has_same_seeds(epochs: Epochs[Any], start: EpochStart) -> bool:
-    """Whether every generator that shuffled the recorded epoch has the same seed now."""
-    is_global = any(name in GLOBAL for name in start.draws)
-    has_other_global = is_global and start.global_seed != torch.initial_seed()
-    return start.seeds == epochs.seeds and not has_other_global
 
 
 def _may_be_same(epochs: Epochs[Any], start: EpochStart, place: Place) -> bool:

@@ -16,7 +16,6 @@ import numpy as np
 import torch
 from torch.utils.data import DataLoader, get_worker_info
 
-from learner_client.data import contents
 from learner_client.data.loaders import inspection
 from learner_client.data.loaders.draws import Generators
 from learner_client.data.record import SampleChecksums
@@ -42,7 +41,7 @@ def checksum_samples(samples: Sequence[object], recorded: Sequence[list[int]]) -
 
 
 def _values_of(sample: object) -> Iterator[object]:
-    return itertools.islice(contents.values_in(sample, as_arrays=True), contents.MAX_VALUES)
+    return itertools.islice(inspection.values_in(sample, as_arrays=True), inspection.MAX_VALUES)
 
 
 def _checksum_value(value: object, shape: Sequence[int]) -> list[int]:
@@ -50,8 +49,8 @@ def _checksum_value(value: object, shape: Sequence[int]) -> list[int]:
     if isinstance(value, torch.Tensor | np.ndarray):
         with contextlib.suppress(RuntimeError):  # Sparse and nested tensors cannot be cut.
             cut = value[tuple(map(slice, shape))] if len(shape) == value.ndim > 0 else value
-            return [contents.checksum(cut), *cut.shape]
-    return [contents.checksum(value)]
+            return [inspection.checksum(cut), *cut.shape]
+    return [inspection.checksum(value)]
 
 
 def compare_stable(recorded: Sequence[object], probes: Sequence[Sequence[object]]) -> bool | None:

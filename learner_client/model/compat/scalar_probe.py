@@ -22,41 +22,34 @@ from learner_client.model.tensors import local_tensor
 
 _LOG: Final = logging.getLogger("learner_client")
 
-
-class ScalarProbe:
-    """Probes once for each parameter group and set of keys. Use a new one for each restore."""
-
-    def __init__(self) -> None:
-        self._found: dict[tuple[int, frozenset[str]], Forms] = {}
-
-    def forms(self, saved: Mapping[str, Tensor], stepped: Stepped) -> Forms:
-        """Returns the forms of one parameter's saved scalars that would pass for numbers."""
-        optimizer, group, parameter, _ = stepped
-        unclear = frozenset(key for key, x in saved.items() if slots.seems_number(x, parameter))
-        if not unclear or optimizer.state.get(parameter):  # A live state shows its forms.
-            return {}
-        if (id(group), unclear) not in self._found:
-            tensors, forms = _first_state(stepped)
-            self._found[id(group), unclear] = {key: forms[key] for key in unclear & forms.keys()}
-            if unknown := sorted(unclear - tensors.keys()):
-                _LOG.warning(
-                    "the saved state does not say whether %s keeps %s as a number or a tensor, so "
-                    'it returns as a number; if the step fails, start once with recover="params"',
-                    type(optimizer).__name__,
-                    unknown[0],
-                )
-        return self._found[id(group), unclear]
+Probed = dict[tuple[int, frozenset[str]], Forms]
+"""The results so far in one restore, by the id of a parameter group and a set of keys."""
 
 
-def infer_forms(saved: Mapping[str, Tensor], stepped: Stepped, probe: ScalarProbe | None) -> Forms:
+def infer_forms(saved: Mapping[str, Tensor], stepped: Stepped, probed: Probed | None) -> Forms:
     """Returns the forms of one parameter's state that was saved without any.
 
-    The only lists that releases up to 0.3.0 saved were those of L-BFGS's history.
+    The only lists that releases up to 0.3.0 saved were those of L-BFGS's history. Unless ``probed``
+    is None, it probes for the scalars that would pass for numbers.
     """
-    if isinstance(stepped.optimizer, LBFGS):
+    optimizer, group, parameter, _ = stepped
+    if isinstance(optimizer, LBFGS):
         length = sum(key.startswith("ro:") for key in saved)
         return {key: {"list": length} for key in ("old_dirs", "old_stps", "ro")}
-    return {} if probe is None else probe.forms(saved, stepped)
+    unclear = frozenset(key for key, x in saved.items() if slots.seems_number(x, parameter))
+    if probed is None or not unclear or optimizer.state.get(parameter):  # A live state shows them.
+        return {}
+    if (id(group), unclear) not in probed:
+        tensors, forms = _first_state(stepped)
+        probed[id(group), unclear] = {key: forms[key] for key in unclear & forms.keys()}
+        if unknown := sorted(unclear - tensors.keys()):
+            _LOG.warning(
+                "the saved state does not say whether %s keeps %s as a number or a tensor, so it "
+                'returns as a number; if the step fails, start once with recover="params"',
+                type(optimizer).__name__,
+                unknown[0],
+            )
+    return probed[id(group), unclear]
 
 
 def _run_alone(func: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> object:  # noqa: ANN401

@@ -328,7 +328,7 @@ def test_a_mixtures_reserve_lasts_about_as_long_as_it_has_trained_up_to_256_step
     def grant():
         while wishes := data.list_wishes():
             data.on_requested()
-            for source, size, _, _ in wishes:
+            for source, size, *_ in wishes:
                 start = stops[source.name]
                 stops[source.name] += size
                 lease = Lease(lease_id=next(lease_ids), epoch=0, start=start, stop=start + size)
