@@ -26,7 +26,7 @@ from decoupled_diloco.settings import RunSettings
 from diloco_fleet.planning.kernel import MESSAGE, STEP, TIMER, Pipe
 from diloco_fleet.planning.model import FleetModel
 from diloco_fleet.planning.timeline import Floats, Integers, Timeline, on_grid, source
-from synchronizer_server.core.pacing import RECENT_STEPS, Pace, fleet_step_s
+from synchronizer_server.core.pacing import RECENT_STEPS, Pace, sorted_fleet_step_s
 from synchronizer_server.core.spans import Span, SpanPlanner
 from synchronizer_server.core.weights import MAX_TOKENS
 
@@ -204,7 +204,7 @@ class _Reports:
         own_s = self._own_s.get(rank)
         if own_s is not None and (pace_s := span.stalls.pace_s(own_s)) != self._paces_s.get(rank):
             self._paces_s[rank] = pace_s
-            self._median_s = fleet_step_s(self._paces_s.values())
+            self._median_s = sorted_fleet_step_s(sorted(self._paces_s.values()))
         if self._median_s != self.pace.step_s and self._median_s is not None:
             self.pace.observe_step(self._median_s)
         last_s = at - self._reported_at.get(rank, at)

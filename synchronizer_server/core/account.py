@@ -10,9 +10,9 @@ An inner step trains every fragment. In each fragment, the step ends up in one o
 
 Each round *settles* the learners' work on its fragment, which means that it assigns these states.
 Later work is pending, and so is the recent work that a learner keeps when a round leaves it out.
- The account needs only step reports and push headers. Learners send both to
-the leader, even if their tensors go to shards or a relay. A report costs constant time, and a round
-costs constant time per learner that has not departed.
+The account needs only step reports and push headers. Learners send both to the leader, even if
+their tensors go to shards or a relay. A report costs constant time, and a round costs constant time
+per learner that has not departed.
 """
 
 import statistics
@@ -106,19 +106,18 @@ class Account:
 
     Args:
         pace: the pace of the fleet, with the run's settings and number of fragments.
-        restored_term: the first term after the last restore of a snapshot; 0 without one.
 
     Attributes:
         num_trained: tokens trained by all learners.
-        restored_term: as above.
+        restored_term: the first term after the last restore of a snapshot; 0 without one.
     """
 
-    def __init__(self, pace: Pace, roster: Roster, restored_term: int = 0) -> None:
+    def __init__(self, pace: Pace, roster: Roster) -> None:
         self.num_trained = 0
         self._num_merged = 0
         self._pace = pace
         self._roster = roster
-        self.restored_term = restored_term
+        self.restored_term = 0
         self._learners: dict[str, LearnerAccount] = {}
 
     def of(self, learner_id: str) -> LearnerAccount:

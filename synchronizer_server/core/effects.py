@@ -5,7 +5,6 @@ round is persisted before it is published. Every later request sees the whole pu
 """
 
 from collections.abc import Mapping
-from dataclasses import dataclass
 from enum import StrEnum
 
 from decoupled_diloco.errors import Reason
@@ -30,7 +29,7 @@ class Effect:
     __slots__ = ()
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@frequent
 class LearnerEffect(Effect):
     """An effect that concerns one incarnation of a learner."""
 
@@ -38,17 +37,15 @@ class LearnerEffect(Effect):
     incarnation: Incarnation
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@frequent
 class GrantSeed(LearnerEffect):
     """Ask this incarnation to upload the initial weights."""
 
 
 @frequent
-class SendPull(Effect):
+class SendPull(LearnerEffect):
     """Ask a learner for its newest outer gradient of a fragment."""
 
-    learner_id: str
-    incarnation: Incarnation
     global_step: int
     fragment: int
 
@@ -61,33 +58,33 @@ class SendSchedule(Effect):
     due_fragments: tuple[int, ...]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@frequent
 class SendDrain(LearnerEffect):
     """Ask a learner to finish its step and leave."""
 
     reason: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@frequent
 class SendStop(Effect):
     """Notify every learner that the run is complete."""
 
     global_step: int
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@frequent
 class Fence(LearnerEffect):
     """Close all open calls of this earlier incarnation with FENCED."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@frequent
 class CloseStream(LearnerEffect):
     """Close the report stream of a learner, which may then reconnect."""
 
     reason: Reason
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@frequent
 class GrantData(LearnerEffect):
     """Send a data lease to this incarnation, or None if it cannot have another one yet."""
 
@@ -116,7 +113,7 @@ class AcceptPush(Effect):
     rebase: bool
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@frequent
 class AnswerPush(Effect):
     """Answer a push that is not accepted, and discard its staged bytes."""
 
@@ -141,12 +138,12 @@ class MergeRound(Effect):
     roll_back_to: Version | None = None
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@frequent
 class PersistSeed(Effect):
     """Persist the seed: every fragment, global step 0."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@frequent
 class PublishSeed(Effect):
     """Publish the seed to every watcher."""
 
@@ -202,7 +199,7 @@ class PublishRound(Effect):
     sync_s: float
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@frequent
 class WaitChanged(Effect):
     """The reason for a wait changed. An empty reason means that the wait ended.
 
@@ -217,7 +214,7 @@ class WaitChanged(Effect):
     detail: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@frequent
 class LearnerChanged(LearnerEffect):
     """A learner's membership state changed.
 
@@ -230,7 +227,7 @@ class LearnerChanged(LearnerEffect):
     reason: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@frequent
 class BeginSnapshot(Effect):
     """Pin the newest record and its fragments, and announce the snapshot to all learners.
 
@@ -243,7 +240,7 @@ class BeginSnapshot(Effect):
     awaited: tuple[str, ...]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@frequent
 class KeepSnapshot(Effect):
     """Write the manifest, which completes the snapshot. No more checkpoints are awaited.
 
@@ -258,7 +255,7 @@ class KeepSnapshot(Effect):
     left_out: Mapping[str, str]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@frequent
 class EndSnapshot(Effect):
     """The snapshot ended. If it failed, delete its partial files.
 
@@ -275,7 +272,7 @@ class EndSnapshot(Effect):
     failure: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@frequent
 class QuarantineChanged(LearnerEffect):
     """A learner entered or left quarantine.
 
@@ -288,7 +285,7 @@ class QuarantineChanged(LearnerEffect):
     seconds: float
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@frequent
 class CountersCut(LearnerEffect):
     """A learner's implausible counters were clamped. Emitted once per run of such pushes.
 
@@ -299,7 +296,7 @@ class CountersCut(LearnerEffect):
     detail: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@frequent
 class RollBackFailed(Effect):
     """A rollback that had been accepted could not be carried out."""
 
@@ -307,26 +304,22 @@ class RollBackFailed(Effect):
     message: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class AskDonor(Effect):
+@frequent
+class AskDonor(LearnerEffect):
     """Ask a learner for its inner state.
 
     Attributes:
-        learner_id: the donor.
-        incarnation: the donor's incarnation.
         recipient_id: the recovering learner.
         known_global_steps: per fragment, the global step that the donor must have applied before it
             copies its state.
     """
 
     recovery_id: str
-    learner_id: str
-    incarnation: Incarnation
     recipient_id: str
     known_global_steps: tuple[int, ...]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@frequent
 class DropDonor(Effect):
     """Stop reading from this donor of a recovery."""
 
@@ -336,7 +329,7 @@ class DropDonor(Effect):
     message: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@frequent
 class EndRecovery(Effect):
     """Notify the recipient that this recovery failed."""
 
@@ -345,7 +338,7 @@ class EndRecovery(Effect):
     message: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@frequent
 class Completed(Effect):
     """The last round is published, or a drain has nothing left to finish."""
 

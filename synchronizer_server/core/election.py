@@ -25,9 +25,9 @@ the lease store is silent; `core.replication` decides whether it may publish mea
 
 import math
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from enum import StrEnum
-from typing import Final, TypedDict, Unpack
+from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason
 
@@ -164,9 +164,9 @@ class Peer:
     copied_to: frozenset[str] = frozenset()
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(slots=True, kw_only=True)
 class ReplicaState:
-    """The state of our store that the election depends on; see `LeaseCore.on_replica_changed`.
+    """The state of our store that the election depends on. Each poll acts on it.
 
     Attributes:
         position: (term, global step) of the newest complete record in our store.
@@ -194,17 +194,6 @@ class ReplicaState:
     def can_serve(self) -> bool:
         """Whether our store and its shards could serve a term."""
         return self.may_lead and not self.shards_problem
-
-
-class _ReplicaChanges(TypedDict, total=False):
-    position: tuple[int, int]
-    is_loaded: bool
-    begun_term: int
-    is_intact: bool
-    leader_seen_at: float | None
-    may_lead: bool
-    shards_problem: str
-    offers_to_lead: bool
 
 
 # -- effects -------------------------------------------------------------------------------------
@@ -502,10 +491,6 @@ class LeaseCore:
         if now >= since + _TIMEOUTS_TO_REFUSAL * self.timeout_s:
             self.refusal = DilocoError(reason, message)
 
-    def on_replica_changed(self, **changes: Unpack[_ReplicaChanges]) -> None:
-        """Updates the given fields of `ReplicaState`. The next poll acts on them."""
-        self.replica = replace(self.replica, **changes)
-
     def on_lease_read(self, reading: LeaseReading, now: float) -> list[Effect]:
         """Handles an answer from the lease store."""
         self._schedule_poll(now)
@@ -525,11 +510,9 @@ class LeaseCore:
         if reading.holder is None:
             return self._may_acquire(reading, now, has_won_survey=has_won_survey)
         if reading.holder.leader_id == self.leader_id:
-            return self._on_granted(reading)
+            return self._on_granted(reading.holder, reading.asked_at)
         effects = self.on_claim(reading.holder)
-        self.why_waiting = reading.holder.text
-        self._next_at = min(self._next_at, now + reading.remaining_s + _JUST_AFTER_S)
-        return effects
+        return effects + self._wait(reading.holder.text, now + reading.remaining_s + _JUST_AFTER_S)
 
     def _note_reading(self, reading: LeaseReading, now: float) -> None:
         self._reading = reading
@@ -588,7 +571,12 @@ class LeaseCore:
 
     def step_down(self, reason: str) -> list[Effect]:
         """Stops leading. It does nothing for a follower."""
-        return self._step_down(reason) if self.role is Role.LEADING else []
+        if self.role is not Role.LEADING:
+            return []
+        self.role = Role.FOLLOWING
+        self.yields = False
+        self.why_waiting = reason
+        return [StepDown(reason)]
 
     # -- forced promotion --------------------------------------------------------------------------
 
@@ -620,8 +608,7 @@ class LeaseCore:
     def on_promotion_not_persisted(self, why: str) -> list[Effect]:
         """Handles a failed write. An earlier persisted promotion stays and is retried."""
         self.promotion.wanted = 0
-        self.why_waiting = f"the forced promotion cannot be saved beside the store: {why}"
-        return []
+        return self._wait(f"the forced promotion cannot be saved beside the store: {why}")
 
     def _request_promotion(self, term: int) -> list[Effect]:
         self._surveyed = None
@@ -634,43 +621,40 @@ class LeaseCore:
             return [] if self.promotion.wanted else None
         if self.promotion.is_over(stored_term, max(self.highest.term, self.replica.begun_term)):
             return self.promotion.void()
-        if self.replica.shards_problem:
-            self.why_waiting = (
-                f"the forced promotion needs all shards: {self.replica.shards_problem}"
-            )
-            return []
+        if shards_problem := self.replica.shards_problem:
+            return self._wait(f"the forced promotion needs all shards: {shards_problem}")
         if not self.replica.may_lead or self.replica.position == NO_RECORD:
-            self.why_waiting = "the forced promotion needs a store with a complete copy of the run"
-            return []
+            return self._wait("the forced promotion needs a store with a complete copy of the run")
         if now < self._defer_until:
-            self.why_waiting = f"the forced promotion will be retried: {self._defer_reason}"
-            self._next_at = min(self._next_at, self._defer_until)
-            return []
+            why = f"the forced promotion will be retried: {self._defer_reason}"
+            return self._wait(why, self._defer_until)
         return self._request_promotion(1 + max(stored_term, self._used_term()))
 
     # -- following -------------------------------------------------------------------------------
+
+    def _wait(self, why: str, until: float = math.inf) -> list[Effect]:
+        """Records why nothing can be done now, and polls again by ``until``."""
+        self.why_waiting = why
+        self._next_at = min(self._next_at, until)
+        return []
 
     def _may_acquire(
         self, reading: LeaseReading, now: float, *, has_won_survey: bool
     ) -> list[Effect]:
         """Decides whether to acquire the free lease."""
         if not self.replica.can_serve:
-            self.why_waiting = self.replica.shards_problem or "this synchronizer may not lead now"
-            return []
+            return self._wait(self.replica.shards_problem or "this synchronizer may not lead now")
         last_seen_at = None if self.replica.offers_to_lead else self.replica.leader_seen_at
         if last_seen_at is not None and now < last_seen_at + self.timeout_s:
             # The leader still publishes on our acknowledgements. Acquiring the lease would only
             # fence a healthy leader.
-            self.why_waiting = "the leader lost its lease, but is still replicating"
-            self._next_at = min(self._next_at, last_seen_at + self.timeout_s)
-            return []
+            why = "the leader lost its lease, but is still replicating"
+            return self._wait(why, last_seen_at + self.timeout_s)
         if now < self._defer_until:
-            self.why_waiting = f"letting another synchronizer lead first: {self._defer_reason}"
-            self._next_at = min(self._next_at, self._defer_until)
-            return []
+            why = f"letting another synchronizer lead first: {self._defer_reason}"
+            return self._wait(why, self._defer_until)
         if not self.replica.is_loaded:
-            self.why_waiting = "loading its store"
-            return []
+            return self._wait("loading its store")
         if self.is_vouched_for(reading):
             return self._acquire(now)
         if has_won_survey:
@@ -742,20 +726,15 @@ class LeaseCore:
         self.why_waiting = f"requesting the lease for term {self._requested_term}"
         return [self._ask(AcquireLease(self._requested_term, surveyed_term), now)]
 
-    def _on_granted(self, reading: LeaseReading) -> list[Effect]:
-        assert reading.holder is not None, "granted to us"
-        if reading.holder.term <= self._used_term() or not self.replica.can_serve:
+    def _on_granted(self, holder: Holder, asked_at: float) -> list[Effect]:
+        if holder.term <= self._used_term() or not self.replica.can_serve:
             # The grant came too late: its term was already used or overtaken.
-            self.why_waiting = (
-                f"term {reading.holder.term} is over; waiting for its lease to expire"
-            )
-            return []
+            return self._wait(f"term {holder.term} is over; waiting for its lease to expire")
         self.role = Role.LEADING
-        self.term = reading.holder.term
+        self.term = self._led_term = holder.term
         self.why_waiting = f"starting term {self.term}"
-        self._led_term = self.term
-        self.highest = reading.holder
-        self.held_until = reading.asked_at + self.timeout_s
+        self.highest = holder
+        self.held_until = asked_at + self.timeout_s
         return [Lead(self.term)]
 
     def _used_term(self) -> int:
@@ -780,17 +759,11 @@ class LeaseCore:
         if self.is_forced:
             return self._ask_peers()  # the next renewal deposes the recorded holder
         if holder is not None:
-            return self._step_down(f"{holder.leader_id} holds the lease in term {holder.term}")
+            return self.step_down(f"{holder.leader_id} holds the lease in term {holder.term}")
         return []
 
     def _overtaken(self, reason: str) -> list[Effect]:
-        return [*self._step_down(reason), *self.promotion.void()]
-
-    def _step_down(self, reason: str) -> list[Effect]:
-        self.role = Role.FOLLOWING
-        self.yields = False
-        self.why_waiting = reason
-        return [StepDown(reason)]
+        return [*self.step_down(reason), *self.promotion.void()]
 
     # -- polling -----------------------------------------------------------------------------------
 

@@ -3,7 +3,6 @@
 Events from a learner name its incarnation, so that messages from earlier incarnations are fenced.
 """
 
-from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from decoupled_diloco.errors import Reason
@@ -38,7 +37,7 @@ class Event:
     __slots__ = ()
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@frequent
 class LearnerEvent(Event):
     """An event of one incarnation of a learner."""
 
@@ -46,7 +45,7 @@ class LearnerEvent(Event):
     incarnation: Incarnation
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@frequent
 class LayoutFixed(Event):
     """The first learner has supplied the model, which ``strategy`` cuts into P fragments."""
 
@@ -54,7 +53,7 @@ class LayoutFixed(Event):
     strategy: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@frequent
 class IncarnationTaken(Event):
     """The membership store knows an incarnation number of a learner that no record does."""
 
@@ -62,7 +61,7 @@ class IncarnationTaken(Event):
     number: int
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@frequent
 class LearnerJoined(LearnerEvent):
     """A learner was granted an incarnation, which fences all its earlier ones.
 
@@ -85,24 +84,24 @@ class LearnerJoined(LearnerEvent):
     sources: tuple[SourceClaims, ...] = ()
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@frequent
 class StreamOpened(LearnerEvent):
     """A learner's report stream opened, so the learner can be pulled."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@frequent
 class StreamClosed(LearnerEvent):
     """A learner's report stream broke. The learner is excluded until it reconnects."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@frequent
 class LearnerLeft(LearnerEvent):
     """A learner left the run cleanly."""
 
     reason: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@frequent
 class LearnerDrained(Event):
     """An operator asks a learner to leave."""
 
@@ -111,15 +110,12 @@ class LearnerDrained(Event):
 
 
 @frequent
-class Heard(Event):
+class Heard(LearnerEvent):
     """A heartbeat arrived from a learner. It proves liveness, not training progress."""
-
-    learner_id: str
-    incarnation: Incarnation
 
 
 @frequent
-class StepReported(Event):
+class StepReported(LearnerEvent):
     """A learner reported its progress after an inner step.
 
     Attributes:
@@ -134,8 +130,6 @@ class StepReported(Event):
         step_s: mean duration of the steps by the learner's clock, seconds; 0 if it is unknown.
     """
 
-    learner_id: str
-    incarnation: Incarnation
     local_step: int
     num_steps: int
     num_tokens: int
@@ -147,7 +141,7 @@ class StepReported(Event):
     step_s: float = 0.0
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@frequent
 class LossJudged(Event):
     """A learner with an unusually high loss is judged to harm its peers, or begins its trial.
 
@@ -159,7 +153,7 @@ class LossJudged(Event):
     divergence: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@frequent
 class DataRequested(LearnerEvent):
     """A learner requested data leases. Requests with the same id get the same leases.
 
@@ -171,14 +165,14 @@ class DataRequested(LearnerEvent):
     wishes: tuple[LeaseWish, ...]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@frequent
 class DataReturned(LearnerEvent):
     """A learner returned the untrained rest of its leases in sources that it no longer reads."""
 
     sources: tuple[SourceClaims, ...]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@frequent
 class DataFailed(LearnerEvent):
     """A learner's script raised on these samples, after its process ran ``num_steps`` steps."""
 
@@ -187,7 +181,7 @@ class DataFailed(LearnerEvent):
     source: str = UNNAMED
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@frequent
 class LearnerRested(LearnerEvent):
     """A learner takes no step after ``local_step``. With ``owed`` None, it trains again.
 
@@ -199,7 +193,7 @@ class LearnerRested(LearnerEvent):
     owed: tuple[int, ...] | None
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@frequent
 class PullDeclined(LearnerEvent):
     """A learner cannot answer a pull now. It has weight 0 in that round."""
 
@@ -207,7 +201,7 @@ class PullDeclined(LearnerEvent):
     reason: Reason
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@frequent
 class PushPreparing(Event):
     """A pulled learner reports that it is working on its push.
 
@@ -242,7 +236,7 @@ class PushOpened(Event):
     num_missed: int = 0
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@frequent
 class PushProgressed(Event):
     """More bytes of a push are staged."""
 
@@ -274,7 +268,7 @@ class PushStaged(Event):
     norm: float = 0.0
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@frequent
 class PushRelayed(Event):
     """A push is staged at a relay. The core fixes its weight now, and accepts it at `SumStaged`."""
 
@@ -282,14 +276,14 @@ class PushRelayed(Event):
     norm: float
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@frequent
 class SumStaged(Event):
     """A relay's sum of these weighed pushes is complete and valid. All or none are accepted."""
 
     keys: tuple[PushKey, ...]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@frequent
 class PushFailed(Event):
     """A push failed validation, or its stream broke permanently.
 
@@ -303,7 +297,7 @@ class PushFailed(Event):
     refused: bool
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@frequent
 class SeedProgressed(LearnerEvent):
     """More bytes of a fragment's initial weights are staged."""
 
@@ -311,28 +305,28 @@ class SeedProgressed(LearnerEvent):
     staged_bytes: int
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@frequent
 class SeedStaged(LearnerEvent):
     """The initial weights of a fragment are complete and valid."""
 
     fragment: int
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@frequent
 class SeedPersisted(Event):
     """All fragments of the seed are persisted, with these versions."""
 
     versions: tuple[Version, ...]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@frequent
 class SumLost(Event):
     """A shard with part of a round's sum was lost before any acceptance reached a learner."""
 
     global_step: int
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@frequent
 class ShardsChanged(Event):
     """The shards became available or unavailable. No round pulls while they are unavailable.
 
@@ -358,7 +352,7 @@ class RoundPersisted(Event):
     global_step: int
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@frequent
 class PersistFailed(Event):
     """The record of a round (0: the seed) could not be persisted and will be retried.
 
@@ -372,7 +366,7 @@ class PersistFailed(Event):
     retry_after_s: float
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@frequent
 class RoundHeld(Event):
     """The record of a round is persisted, but the commit barrier holds it back.
 
@@ -385,14 +379,14 @@ class RoundHeld(Event):
     detail: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@frequent
 class QuorumSet(Event):
     """An operator set the minimum quorum."""
 
     quorum: int
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@frequent
 class RollBack(Event):
     """An operator rolls a fragment back. Check `SynchronizerCore.roll_back_refusal` first.
 
@@ -404,20 +398,20 @@ class RollBack(Event):
     reason: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@frequent
 class SeedForbidden(Event):
     """A joining learner holds merged versions of this run, so it must not be seeded again."""
 
     learner_id: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@frequent
 class DrainStarted(Event):
     """The synchronizer is stopping. Rounds in flight finish, and no new round opens."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RecoveryAsked(Event):
+@frequent
+class RecoveryAsked(LearnerEvent):
     """A learner asks for the inner state of a peer.
 
     Attributes:
@@ -426,13 +420,11 @@ class RecoveryAsked(Event):
     """
 
     recovery_id: str
-    learner_id: str
-    incarnation: Incarnation
     known_global_steps: tuple[int, ...]
     site: str = ""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@frequent
 class DonationProgressed(Event):
     """More of a donor's inner state arrived, or the donor reported that it is copying.
 
@@ -450,7 +442,7 @@ class DonationProgressed(Event):
     is_copying: bool = False
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@frequent
 class DonationFailed(Event):
     """A donor declined, disconnected or sent invalid data."""
 
@@ -460,12 +452,12 @@ class DonationFailed(Event):
     message: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@frequent
 class SnapshotWanted(Event):
     """An operator asked for a snapshot: the next round that is committed becomes its cut."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@frequent
 class SnapshotRecorded(LearnerEvent):
     """A learner wrote its checkpoint for a snapshot, or ``missing`` explains why not."""
 
@@ -473,7 +465,7 @@ class SnapshotRecorded(LearnerEvent):
     missing: str = ""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@frequent
 class SnapshotProgressed(LearnerEvent):
     """A learner has copied or written more of its checkpoint for the pending snapshot.
 
@@ -484,14 +476,14 @@ class SnapshotProgressed(LearnerEvent):
     progress: int
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@frequent
 class SnapshotKept(Event):
     """The manifest of the snapshot with this cut is durable."""
 
     global_step: int
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@frequent
 class SnapshotFailed(Event):
     """The synchronizer's share of a snapshot, or the manifest, could not be written."""
 
@@ -499,22 +491,13 @@ class SnapshotFailed(Event):
     message: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@frequent
 class RecoveryEnded(Event):
     """The recipient received everything or disconnected."""
 
     recovery_id: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@frequent
 class Tick(Event):
     """Time passed; sent at `SynchronizerCore.wake_at`."""
-
-
-MembershipEvent = (
-    IncarnationTaken | LearnerJoined | StreamOpened | StreamClosed | LearnerDrained | LearnerLeft
-)
-RecoveryEvent = RecoveryAsked | DonationProgressed | DonationFailed | RecoveryEnded
-SnapshotEvent = (
-    SnapshotWanted | SnapshotProgressed | SnapshotRecorded | SnapshotKept | SnapshotFailed
-)

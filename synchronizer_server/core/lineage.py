@@ -29,14 +29,12 @@ class Lineage:
 
     def __init__(self, versions: Sequence[Version], num_retained: int) -> None:
         self._num_retained = num_retained
-        self._chains: list[deque[Version]] = []
-        self._contributed: list[dict[str, int]] = []
         self.start(versions)
 
     def start(self, versions: Sequence[Version]) -> None:
         """Starts from these versions, with nothing older retained."""
         self._chains = [deque([v], maxlen=self._num_retained + 1) for v in versions]
-        self._contributed = [{} for _ in versions]
+        self._contributed: list[dict[str, int]] = [{} for _ in versions]
         self._origins = list(versions)
         self.num_fragments = len(versions)
 
@@ -90,7 +88,7 @@ class Lineage:
         older = version.global_step < chain[-1].global_step and version not in chain
         if version.digest == chain[-1].digest:
             return Ancestry.STALE if older else Ancestry.CURRENT
-        if not older and self._match(fragment, version) is not None:
+        if not older and any(v.digest == version.digest for v in chain):
             return Ancestry.RETAINED
         ours = {(v.term, v.global_step) for v in chain}
         foreign = (version.term, version.global_step) in ours
@@ -99,7 +97,10 @@ class Lineage:
 
     def own(self, fragment: int, version: Version) -> Version:
         """Returns the retained version that matches a base. Its term and step may differ."""
-        return self._match(fragment, version) or version
+        chain = self._chains[fragment]
+        if version is chain[-1] or version in reversed(chain):  # nearly always the newest
+            return version
+        return next((v for v in reversed(chain) if v.digest == version.digest), version)
 
     def contribute(self, fragment: int, learner_id: str, global_step: int) -> None:
         """Records that the learner contributed to the round ``global_step``."""
@@ -122,9 +123,3 @@ class Lineage:
         # After an update that changed nothing, two versions share a digest. Use the older one.
         known = self.own(fragment, base)
         return base.global_step < accepted or known.global_step < accepted
-
-    def _match(self, fragment: int, version: Version) -> Version | None:
-        chain = self._chains[fragment]
-        if version is chain[-1] or version in reversed(chain):  # nearly always the newest
-            return version
-        return next((v for v in reversed(chain) if v.digest == version.digest), None)

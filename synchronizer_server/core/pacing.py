@@ -3,7 +3,7 @@
 The grace window is Eq. 3 in section 3.2 of the paper.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -19,18 +19,13 @@ _FEWEST_TO_COMPARE: Final = 3
 _FASTEST: Final = 32.0
 
 
-def fleet_step_s(own_steps_s: Iterable[float]) -> float | None:
-    """The median of the learners' step times, seconds; None if there are none.
+def sorted_fleet_step_s(steps: Sequence[float]) -> float | None:
+    """The median of the learners' ascending step times, seconds; None if there are none.
 
     For an even count it is the mean of the middle two, or the faster one if the other is `SLOWER`,
     so that one slow learner of two does not set the pace. With three or more, the faster one counts
     as at least 1/32 of that mean, so that implausibly fast reports do not set it either.
     """
-    return sorted_fleet_step_s(sorted(own_steps_s))
-
-
-def sorted_fleet_step_s(steps: Sequence[float]) -> float | None:
-    """`fleet_step_s` for step times in ascending order, in constant time."""
     if not steps:
         return None
     low = steps[(len(steps) - 1) // 2]
@@ -58,11 +53,6 @@ class Pace:
     step_s: float | None = None
     quorum_s: float | None = None
     sync_s: float | None = None
-
-    @property
-    def known(self) -> bool:
-        """True once estimates exist. Until then the first round waits for all learners."""
-        return self.step_s is not None and self.sync_s is not None
 
     def observe_step(self, seconds: float) -> None:
         """Records the median step time of the live learners."""

@@ -21,50 +21,32 @@ repeated, so that the learner and the leader agree on which steps are merged.
 
 from collections import OrderedDict
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, NamedTuple
 
-from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.errors import Reason
 from decoupled_diloco.values.versions import Incarnation
+from synchronizer_server.core import effects as fx
+from synchronizer_server.core import events as ev
 from synchronizer_server.core.counters import credible, is_plainly_credible
-from synchronizer_server.core.effects import (
-    AcceptPush,
-    AnswerPush,
-    CountersCut,
-    Outcome,
-    QuarantineChanged,
-    StagePush,
-)
-from synchronizer_server.core.events import (
-    WAIT_FOR_ROOM,
-    WAIT_FOR_ROUND,
-    PullDeclined,
-    PushFailed,
-    PushHeld,
-    PushKey,
-    PushOpened,
-    PushPreparing,
-    PushProgressed,
-    PushRelayed,
-    PushStaged,
-    SumStaged,
-)
+from synchronizer_server.core.effects import Outcome
+from synchronizer_server.core.events import PushKey
 from synchronizer_server.core.lineage import Ancestry
 from synchronizer_server.core.push_deadlines import Deadline, PushDeadlines
 from synchronizer_server.core.records import ContributionRecord
 from synchronizer_server.core.roster import Learner
 from synchronizer_server.core.rounds import Pending, Round
 from synchronizer_server.core.state import CoreState
-from synchronizer_server.core.weights import Weighed, contribution_weight, weight_of
+from synchronizer_server.core.weights import Weighed, weight_of, why_impossible
 
 _MAX_ANSWERS: Final = 4096
 _STALLED_STEPS: Final = 4
+
 
 _Key = tuple[str, Incarnation, int, int]
 """A `PushKey`, or the plain tuple that equals it and is cheaper to make."""
 
 
-@dataclass(frozen=True, slots=True)
-class PushVerdict:
+class PushVerdict(NamedTuple):
     """The answer to a push that is not accepted now."""
 
     outcome: Outcome
@@ -98,7 +80,7 @@ class PushHandler:
     state: CoreState
     _answers: OrderedDict[_Key, PushVerdict] = field(default_factory=OrderedDict)
 
-    def on_opened(self, event: PushOpened) -> bool:
+    def on_opened(self, event: ev.PushOpened) -> bool:
         """Handles a header. Returns True if the push is staged, False if it is answered."""
         key = event.key
         if (first := self._answers.get(key)) is not None:
@@ -124,25 +106,25 @@ class PushHandler:
         if pending.header is None:
             pending.progressed_at = pending.staging_since = self.state.now
         pending.header = event
-        self.state.effects.append(StagePush(key))
+        self.state.effects.append(fx.StagePush(key))
         return True
 
-    def on_preparing(self, event: PushPreparing) -> None:
+    def on_preparing(self, event: ev.PushPreparing) -> None:
         """Records that the learner works on its push. After the header, only bytes are progress."""
         _, pending = self._find_pending(event.key)
         if pending is not None and pending.header is None:
             pending.was_preparing = True
             pending.progressed_at = self.state.now
 
-    def on_held(self, event: PushHeld) -> None:
+    def on_held(self, event: ev.PushHeld) -> None:
         """Stops or restarts the clock of a push."""
         round_, pending = self._find_pending(event.key)
         if round_ is None or pending is None or pending.header is None:
             return
         pending.hold(event.cause, self.state.now)
-        if event.cause == WAIT_FOR_ROUND:
+        if event.cause == ev.WAIT_FOR_ROUND:
             self._on_arrived(round_, event.key.learner_id, pending)
-        is_blocked = event.cause == WAIT_FOR_ROOM and self.state.early and not pending.is_early
+        is_blocked = event.cause == ev.WAIT_FOR_ROOM and self.state.early and not pending.is_early
         if is_blocked and PushDeadlines(self.state).room_wanted_since() is not None:
             self.drop_early()  # They would keep their room until rounds that wait behind this one.
 
@@ -174,7 +156,7 @@ class PushHandler:
                 if learner_id in (None, name):
                     self._take_out(early, name, verdict)
 
-    def on_progressed(self, event: PushProgressed) -> None:
+    def on_progressed(self, event: ev.PushProgressed) -> None:
         """Records that more bytes are staged."""
         _, pending = self._find_pending(event.key)
         if pending is None or pending.header is None:
@@ -185,7 +167,7 @@ class PushHandler:
             pending.progressed_at = self.state.now
 
     def on_staged(
-        self, event: PushStaged | PushRelayed, sender: Learner | None, now: float
+        self, event: ev.PushStaged | ev.PushRelayed, sender: Learner | None, now: float
     ) -> bool:
         """Accepts or refuses a push that is complete and valid. A relayed push is only weighed.
 
@@ -200,9 +182,9 @@ class PushHandler:
             return False
         if pending.header is None:
             return False  # an earlier push, answered before the learner was pulled again
-        if type(event) is PushStaged and round_ is self.state.early.get(key.global_step):
+        if type(event) is ev.PushStaged and round_ is self.state.early.get(key.global_step):
             pending.staged = event
-            self.on_held(PushHeld(key, WAIT_FOR_ROUND))
+            self.on_held(ev.PushHeld(key, ev.WAIT_FOR_ROUND))
             return False
         scale = self.state.scale
         num_steps = pending.header.num_steps
@@ -221,14 +203,14 @@ class PushHandler:
             return False
         header = self._clamp_counters(pending.header, sender, now)
         weighed = self._weigh(header, event.norm)
-        if type(event) is PushRelayed:
+        if type(event) is ev.PushRelayed:
             pending.weighed = weighed
             return False
         # The base check still holds, because only this round can change the fragment.
         self._accept(round_, sender, weighed, now)
         return bool(round_.pending)
 
-    def _weigh(self, header: PushOpened, norm: float) -> Weighed:
+    def _weigh(self, header: ev.PushOpened, norm: float) -> Weighed:
         run = self.state.settings
         weight = weight_of(header, run.weighting)
         if run.merge == "rescaled":
@@ -236,7 +218,7 @@ class PushHandler:
             weight *= self.state.scale.trust_in(fragment, norm, header.num_steps, run.sync_interval)
         return Weighed(header, norm, weight)
 
-    def on_sum_staged(self, event: SumStaged, now: float) -> None:
+    def on_sum_staged(self, event: ev.SumStaged) -> None:
         """Accepts the pushes in a sum, unless one of them has been dropped since it was weighed."""
         pushes = []
         for key in event.keys:
@@ -247,7 +229,7 @@ class PushHandler:
                 return
             pushes.append((round_, sender, pending.weighed))
         for push in pushes:
-            self._accept(*push, now)
+            self._accept(*push, self.state.now)
 
     def review_norms(self, round_: Round) -> int:
         """Counts a failure for each refused norm that the rest of the round did not share.
@@ -271,9 +253,7 @@ class PushHandler:
         able = {*self._voters(), *round_.accepted}.difference(outvoted)
         for learner_id in outvoted:
             state.scale.note_outvoted(learner_id)
-            learner = state.roster.find(learner_id)
-            assert learner is not None, "the roster forgets no learner"
-            self._count_failure(learner, Reason.NORM_BOUND)
+            self._count_failure(learner_id, Reason.NORM_BOUND)
         return num_excused if len(able) < state.quorum else 0
 
     def _is_shared(self, round_: Round, learner_id: str) -> bool:
@@ -291,7 +271,7 @@ class PushHandler:
             <= max(state.settings.push_timeout_s, _STALLED_STEPS * (x.step_s or 0.0))
         ]
 
-    def on_failed(self, event: PushFailed) -> None:
+    def on_failed(self, event: ev.PushFailed) -> None:
         """Handles a push that was invalid or did not arrive."""
         # One copy of a push can fail after another was accepted, and the first answer stands.
         if event.key in self._answers:
@@ -304,18 +284,13 @@ class PushHandler:
         else:
             self.drop(round_, event.key.learner_id, verdict)
 
-    def on_declined(self, event: PullDeclined) -> None:
+    def on_declined(self, event: ev.PullDeclined) -> None:
         """Handles a learner that has nothing to push in this round."""
         fragment = event.global_step % max(self.state.num_fragments, 1)
         key = PushKey(event.learner_id, event.incarnation, event.global_step, fragment)
         round_, pending = self._find_pending(key)
         if round_ is not None and pending is not None:
             self.drop(round_, event.learner_id, dropped(event.reason, "the learner declined"))
-
-    @property
-    def is_any_overdue(self) -> bool:
-        """True while a round has extended deadlines, which any event may bring forward."""
-        return any(round_.is_overdue for round_ in self.state.rounds)
 
     def drop_late(self, now: float) -> None:
         """Drops every push that has missed its deadline, and updates the other deadlines."""
@@ -365,8 +340,7 @@ class PushHandler:
             self.drop(round_, learner_id, SUM_LOST)
         published = self.state.lineage.current(fragment).global_step
         for learner_id, push in round_.accepted.items():
-            learner = self.state.roster.find(learner_id)
-            assert learner is not None, "the roster forgets no learner"
+            learner = self.state.roster[learner_id]
             learner.num_accepted = max(learner.num_accepted - 1, 0)
             learner.merged_steps[fragment] = push.local_step - push.num_steps
             # Its base includes all its earlier contributions, or it would have been refused.
@@ -382,7 +356,7 @@ class PushHandler:
         pending = self._take_out(round_, learner_id, verdict)
         learner = self.state.roster.current(learner_id, pending.incarnation)
         if learner is not None and self.state.quarantine.counts(verdict.reason, pending.limit_s):
-            self._count_failure(learner, verdict.reason)
+            self._count_failure(learner_id, verdict.reason)
 
     def _take_out(self, round_: Round, learner_id: str, verdict: PushVerdict) -> Pending:
         pending = round_.drop(learner_id, verdict.reason)
@@ -390,21 +364,21 @@ class PushHandler:
         self.settle(key, verdict)
         return pending
 
-    def _count_failure(self, learner: Learner, reason: Reason) -> None:
-        seconds = self.state.quarantine.failed(learner.learner_id, self.state.now)
-        if seconds is not None:
-            num_failures = self.state.quarantine.num_failures(learner.learner_id)
+    def _count_failure(self, learner_id: str, reason: Reason) -> None:
+        quarantine = self.state.quarantine
+        if (seconds := quarantine.failed(learner_id, self.state.now)) is not None:
+            num_failures = quarantine.num_failures(learner_id)
             detail = f"{num_failures} pushes in a row failed, the last with {reason}"
-            self._set_quarantine(learner.learner_id, detail, seconds)
+            self._set_quarantine(learner_id, detail, seconds)
 
-    def on_loss_judged(self, learner_id: str, divergence: str) -> None:
-        """Quarantines a learner that harms its peers, or releases it if ``divergence`` is empty."""
-        if divergence:
-            self.state.quarantine.hold(learner_id)
-            self._set_quarantine(learner_id, f"{Reason.LOSS_DIVERGED}: {divergence}")
-        elif self.state.quarantine.is_held(learner_id):
-            self.state.quarantine.lift(learner_id)
-            self._set_quarantine(learner_id, "")
+    def on_loss_judged(self, event: ev.LossJudged) -> None:
+        """Quarantines a learner that harms its peers, or releases it for its trial."""
+        if event.divergence:
+            self.state.quarantine.hold(event.learner_id)
+            self._set_quarantine(event.learner_id, f"{Reason.LOSS_DIVERGED}: {event.divergence}")
+        elif self.state.quarantine.is_held(event.learner_id):
+            self.state.quarantine.lift(event.learner_id)
+            self._set_quarantine(event.learner_id, "")
 
     def release(self, now: float) -> None:
         """Ends every quarantine that has expired."""
@@ -413,17 +387,9 @@ class PushHandler:
 
     def _set_quarantine(self, learner_id: str, detail: str, seconds: float = 0.0) -> None:
         """Stops pulling and awaiting a learner, or resumes both if ``detail`` is empty."""
-        learner = self.state.roster.find(learner_id)
-        assert learner is not None, "only known learners are quarantined"
+        learner = self.state.roster[learner_id]
         self.state.roster.leave_out(learner, detail)
-        self.state.effects.append(
-            QuarantineChanged(
-                learner_id=learner_id,
-                incarnation=learner.incarnation,
-                reason=detail,
-                seconds=seconds,
-            )
-        )
+        self.state.effects.append(fx.QuarantineChanged(*learner.identity, detail, seconds))
         if detail:
             self.drop_learner(learner_id, Reason.QUARANTINED, detail)
 
@@ -441,11 +407,7 @@ class PushHandler:
         if first and known and verdict.reason is not Reason.STALE_TERM:
             # Only for known learners, so that unknown senders cannot fill the cache.
             self._remember(key, verdict)
-        self.state.effects.append(
-            AnswerPush(
-                key=key, outcome=verdict.outcome, reason=verdict.reason, message=verdict.message
-            )
-        )
+        self.state.effects.append(fx.AnswerPush(key, *verdict))
 
     def _find_pending(self, key: PushKey) -> tuple[Round | None, Pending | None]:
         """Returns the push's round, and its entry there if the round still waits for it."""
@@ -498,9 +460,11 @@ class PushHandler:
         is_older = header.base.digest != state.lineage.current(fragment).digest
         rebase = is_older and not state.settings.keeps_delayed_steps
         self._remember(key, _ACCEPTED_BEFORE)
-        state.effects.append(AcceptPush(key, weight, rebase))
+        state.effects.append(fx.AcceptPush(key, weight, rebase))
 
-    def _clamp_counters(self, claimed: PushOpened, learner: Learner, now: float) -> PushOpened:
+    def _clamp_counters(
+        self, claimed: ev.PushOpened, learner: Learner, now: float
+    ) -> ev.PushOpened:
         """Returns the header with clamped counters, and reports when clamping starts."""
         state = self.state
         if is_plainly_credible(claimed, learner, state.roster.least_tokens_per_step()):
@@ -517,15 +481,11 @@ class PushHandler:
                 f"{claimed.num_steps} steps at local step {claimed.local_step}; its reports allow "
                 f"{header.num_tokens} in {header.num_steps} at {header.local_step}"
             )
-            state.effects.append(
-                CountersCut(
-                    learner_id=learner.learner_id, incarnation=learner.incarnation, detail=detail
-                )
-            )
+            state.effects.append(fx.CountersCut(*learner.identity, detail))
         learner.counters_cut = cut
         return header
 
-    def _check(self, event: PushOpened, round_: Round | None) -> PushVerdict | None:
+    def _check(self, event: ev.PushOpened, round_: Round | None) -> PushVerdict | None:
         """Returns why this push cannot be accepted, or None."""
         key = event.key
         state = self.state
@@ -533,48 +493,36 @@ class PushHandler:
         if refusal is not None:
             return _refused(*refusal)
         if event.term != state.term:
-            return _refused(
-                Reason.STALE_TERM,
-                f"term {event.term} is over, the current term is {state.term}; join again",
-            )
+            why = f"term {event.term} is over, the current term is {state.term}; join again"
+            return _refused(Reason.STALE_TERM, why)
         if not 0 <= key.fragment < state.lineage.num_fragments:
-            return _refused(
-                Reason.UNKNOWN_FRAGMENT,
-                f"fragment {key.fragment} of {state.lineage.num_fragments}",
-            )
+            why = f"fragment {key.fragment} of {state.lineage.num_fragments}"
+            return _refused(Reason.UNKNOWN_FRAGMENT, why)
         if round_ is None or key.learner_id not in round_.pending:
             return self._not_wanted(key)
         if round_.fragment != key.fragment:
-            return _refused(
-                Reason.UNKNOWN_FRAGMENT,
-                f"round {key.global_step} is for fragment {round_.fragment}, not {key.fragment}",
-            )
+            why = f"round {key.global_step} is for fragment {round_.fragment}, not {key.fragment}"
+            return _refused(Reason.UNKNOWN_FRAGMENT, why)
         return _check_counters(event) or self._check_base(event)
 
-    def _check_base(self, event: PushOpened) -> PushVerdict | None:
+    def _check_base(self, event: ev.PushOpened) -> PushVerdict | None:
         lineage = self.state.lineage
         key = event.key
         ours = lineage.current(key.fragment)
         if event.base.global_step != ours.global_step or event.base.digest != ours.digest:
             ancestry = lineage.ancestry_of(key.fragment, event.base)
             if ancestry is Ancestry.FOREIGN:
-                return dropped(
-                    Reason.BASE_MISMATCH,
-                    f"base {event.base} is not an ancestor of the current version {ours}",
-                )
+                why = f"base {event.base} is not an ancestor of the current version {ours}"
+                return dropped(Reason.BASE_MISMATCH, why)
             is_ours = lineage.has_had(key.fragment, event.base, self.state.term)
             needs_values = not self.state.settings.keeps_delayed_steps
             if ancestry is Ancestry.STALE and (needs_values or not is_ours):
-                return dropped(
-                    Reason.STALE_BASE,
-                    f"base {event.base} is no longer retained; the current version is {ours}",
-                )
+                why = f"base {event.base} is no longer retained; the current version is {ours}"
+                return dropped(Reason.STALE_BASE, why)
         # A fragment can be pulled again before the learner has applied its previous update.
         if lineage.contributed_since(key.fragment, key.learner_id, event.base):
-            return _refused(
-                Reason.ALREADY_MERGED,
-                f"local work since base {event.base} is already merged, wholly or in part",
-            )
+            why = f"local work since base {event.base} is already merged, wholly or in part"
+            return _refused(Reason.ALREADY_MERGED, why)
         return None
 
     def _not_wanted(self, key: PushKey) -> PushVerdict:
@@ -589,7 +537,7 @@ class PushHandler:
         )
 
 
-def _check_counters(event: PushOpened) -> PushVerdict | None:
+def _check_counters(event: ev.PushOpened) -> PushVerdict | None:
     tokens = event.num_tokens
     steps = event.num_steps
     if steps == 0 or tokens == 0:
@@ -598,8 +546,5 @@ def _check_counters(event: PushOpened) -> PushVerdict | None:
         return _refused(
             Reason.BAD_COUNTERS, f"{steps} steps are impossible at local step {event.local_step}"
         )
-    try:
-        contribution_weight(tokens, steps)
-    except DilocoError as error:
-        return _refused(error.reason, error.message)
-    return None
+    why = why_impossible(tokens, steps)
+    return _refused(Reason.BAD_COUNTERS, why) if why else None

@@ -39,6 +39,9 @@ class _History:
     probing: bool = False
 
 
+_CLEAN: Final = _History()
+
+
 class Quarantine:
     """Tracks each learner's consecutive failures and its quarantine.
 
@@ -103,23 +106,18 @@ class Quarantine:
 
     def num_failures(self, learner_id: str) -> int:
         """The learner's number of consecutive failures."""
-        history = self._histories.get(learner_id)
-        return history.num_failures if history is not None else 0
+        return self._histories.get(learner_id, _CLEAN).num_failures
 
     def probing(self, learner_id: str) -> bool:
         """True from the end of a quarantine until the next push succeeds or fails."""
-        history = self._histories.get(learner_id)
-        return history is not None and history.probing
+        return self._histories.get(learner_id, _CLEAN).probing
 
     def until(self, learner_id: str) -> float | None:
         """When the learner's quarantine ends, seconds; None if it is not quarantined."""
-        history = self._histories.get(learner_id)
-        return history.until if history is not None else None
+        return self._histories.get(learner_id, _CLEAN).until
 
     def release(self, now: float) -> list[str]:
         """Ends expired quarantines and returns those learners, to be probed with one pull."""
-        if not self._histories:
-            return []
         over = [k for k, x in self._histories.items() if x.until is not None and now >= x.until]
         for learner_id in over:
             self._histories[learner_id].until = None
@@ -128,6 +126,4 @@ class Quarantine:
 
     def next_at(self) -> float | None:
         """When the next quarantine ends, seconds; None if there is none."""
-        if not self._histories:
-            return None
         return min((x.until for x in self._histories.values() if x.until is not None), default=None)

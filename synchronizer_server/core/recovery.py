@@ -20,7 +20,7 @@ from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from enum import StrEnum
-from typing import Final, NamedTuple
+from typing import Final
 
 from decoupled_diloco.errors import Reason
 from decoupled_diloco.values.versions import Incarnation
@@ -48,11 +48,9 @@ class Recovery:
     """One recovery in progress.
 
     Attributes:
-        learner_id: the recipient.
-        incarnation: the recipient's incarnation.
-        known: global step by fragment that the recipient has: the donor must have them too.
+        request: names the recipient, the versions that the donor must have too, and the site in
+            which a donor is preferred.
         began_at: start time, seconds.
-        site: the site in which a donor is preferred; empty for none.
         phase: its current phase.
         donor: id and incarnation of the current donor.
         tried: ids of all donors asked so far.
@@ -63,12 +61,8 @@ class Recovery:
         is_copying: True once the current donor has started to copy.
     """
 
-    recovery_id: str
-    learner_id: str
-    incarnation: Incarnation
-    known: tuple[int, ...]
+    request: ev.RecoveryAsked
     began_at: float
-    site: str = ""
     phase: Phase = Phase.CHOOSING
     donor: tuple[str, Incarnation] | None = None
     tried: list[str] = field(default_factory=list)
@@ -78,17 +72,15 @@ class Recovery:
     is_blocked: bool = False
     is_copying: bool = False
 
+    @property
+    def donor_id(self) -> str:
+        """The id of the current donor; empty without one."""
+        return "" if self.donor is None else self.donor[0]
 
-class _NextDonor(NamedTuple):
-    """A learner that has recovered, and can donate to its site after its first step.
-
-    That step may be long, or may even depend on the site's other learners. They therefore wait for
-    this donor only until ``due_at``.
-    """
-
-    learner_id: str
-    incarnation: Incarnation
-    due_at: float
+    @property
+    def sender_id(self) -> str:
+        """The id of the current donor, until it has sent everything."""
+        return "" if self.phase is Phase.DELIVERING else self.donor_id
 
 
 class RecoveryTracker:
@@ -98,80 +90,68 @@ class RecoveryTracker:
         self._state = state
         self._recoveries: dict[str, Recovery] = {}
         self._num_given: Counter[str] = Counter()
-        self._next_donors: dict[str, _NextDonor] = {}  # by site
+        self._next_donors: dict[str, tuple[ev.RecoveryAsked, float]] = {}
+        """By site, a learner that has recovered and can donate after its first step, and a time.
+
+        That step may be long, or may even depend on the site's other learners. They therefore wait
+        for this donor only until that time.
+        """
 
     @property
     def is_idle(self) -> bool:
         """True if no recovery is in progress."""
         return not self._recoveries
 
-    def take(self, event: ev.RecoveryEvent, now: float) -> None:
-        """Records an event; `advance` acts on it."""
-        match event:
-            case ev.RecoveryAsked():
-                self._asked(event, now)
-            case ev.DonationProgressed():
-                self._progressed(event, now)
-            case ev.DonationFailed():
-                recovery = self._recoveries.get(event.recovery_id)
-                if recovery is not None and self._gives_to(recovery, event.learner_id):
-                    self._drop_donor(recovery, event.reason, event.message)
-            case ev.RecoveryEnded():
-                self._ended(event, now)
-
     def advance(self, now: float) -> None:
         """Ends void recoveries, replaces failed donors and asks free ones."""
-        if self._next_donors:
-            self._next_donors = {k: x for k, x in self._next_donors.items() if now < x.due_at}
+        self._next_donors = {k: x for k, x in self._next_donors.items() if now < x[1]}
+        state = self._state
         for recovery in list(self._recoveries.values()):
-            if self._end_if_void(recovery, now):
-                continue
-            self._check_donor(recovery, now)
-            if recovery.phase is Phase.CHOOSING:
-                self._choose(recovery, now)
+            learner_id, incarnation = recovery.request.learner_id, recovery.request.incarnation
+            if why := state.roster.why_not_current(learner_id, incarnation, state.term):
+                self._end(recovery, *why)
+            elif recovery.donor is not None and recovery.is_blocked and now >= recovery.due_at:
+                # This precedes `_check_donor`, which would blame the donor for the same standstill.
+                self._end(recovery, Reason.NO_PROGRESS, f"{learner_id} stopped reading")
+            else:
+                self._check_donor(recovery, now)
+                if recovery.phase is Phase.CHOOSING:
+                    self._choose(recovery, now)
 
     def deadlines(self) -> Iterator[float]:
         """Yields each recovery's deadline for progress, seconds."""
         for recovery in self._recoveries.values():
             if recovery.phase is not Phase.CHOOSING:
                 yield recovery.due_at
-            elif recovery.neighbour and recovery.site in self._next_donors:
-                yield self._next_donors[recovery.site].due_at
+            elif recovery.neighbour and recovery.request.site in self._next_donors:
+                yield self._next_donors[recovery.request.site][1]
 
-    def waits(self, now: float) -> list[tuple[Waiting, float]]:
-        """Returns each recovery's wait, with the seconds since the recovery began."""
-        return [
-            (
-                Waiting(f"recovery of {r.learner_id}", str(r.phase), _detail(r)),
-                max(now - r.began_at, 0.0),
-            )
-            for r in self._recoveries.values()
-        ]
+    def waits(self, now: float) -> Iterator[tuple[Waiting, float]]:
+        """Yields each recovery's wait, with the seconds since the recovery began."""
+        for recovery in self._recoveries.values():
+            subject = f"recovery of {recovery.request.learner_id}"
+            wait = Waiting(subject, str(recovery.phase), _detail(recovery))
+            yield wait, max(now - recovery.began_at, 0.0)
 
     # -- events --------------------------------------------------------------------------------
 
-    def _asked(self, event: ev.RecoveryAsked, now: float) -> None:
+    def on_asked(self, event: ev.RecoveryAsked) -> None:
+        """Begins a recovery; `advance` chooses its donor."""
         # The learner may notice a broken stream, and ask again, before the shell notices it.
         for other in list(self._recoveries.values()):
-            if other.learner_id == event.learner_id:
+            if other.request.learner_id == event.learner_id:
                 self._end(other, Reason.RECOVERY_VOID, "the learner asked again")
-        recovery = Recovery(
-            recovery_id=event.recovery_id,
-            learner_id=event.learner_id,
-            incarnation=event.incarnation,
-            site=event.site,
-            known=event.known_global_steps,
-            began_at=now,
-        )
+        recovery = Recovery(request=event, began_at=self._state.now)
         self._recoveries[event.recovery_id] = recovery
         if self._state.committed == 0:
             self._end(recovery, Reason.NO_DONOR, "no round is merged yet, so there is no donor")
 
-    def _progressed(self, event: ev.DonationProgressed, now: float) -> None:
+    def on_progressed(self, event: ev.DonationProgressed) -> None:
+        """Extends a recovery's deadline, and advances its phase."""
         recovery = self._recoveries.get(event.recovery_id)
-        if recovery is None or not _is_donor(recovery, event.learner_id):
+        if recovery is None or recovery.donor_id != event.learner_id:
             return  # A donor that was dropped may still have bytes on their way.
-        recovery.due_at = now + self._limit_s(event.learner_id)
+        recovery.due_at = self._state.now + self._limit_s(self._state.roster[event.learner_id])
         if event.is_copying:
             recovery.is_copying = True
             return
@@ -179,31 +159,22 @@ class RecoveryTracker:
         recovery.phase = Phase.DELIVERING if is_whole else Phase.SENDING
         recovery.is_blocked = event.is_blocked or is_whole
 
-    def _ended(self, event: ev.RecoveryEnded, now: float) -> None:
+    def on_failed(self, event: ev.DonationFailed) -> None:
+        """Drops a donor that has failed before its last byte."""
+        recovery = self._recoveries.get(event.recovery_id)
+        if recovery is not None and recovery.sender_id == event.learner_id:
+            self._drop_donor(recovery, event.reason, event.message)
+
+    def on_ended(self, event: ev.RecoveryEnded) -> None:
+        """Forgets a recovery. A recipient that has the state becomes its site's next donor."""
+        now = self._state.now
         recovery = self._recoveries.pop(event.recovery_id, None)
-        if recovery is not None and recovery.site and recovery.phase is Phase.DELIVERING:
+        if recovery is not None and recovery.request.site and recovery.phase is Phase.DELIVERING:
             # A longer wait would cost more than another transfer.
             patience_s = now - recovery.asked_at + self._state.settings.heartbeat_timeout_s
-            self._next_donors[recovery.site] = _NextDonor(
-                recovery.learner_id, recovery.incarnation, now + patience_s
-            )
+            self._next_donors[recovery.request.site] = (recovery.request, now + patience_s)
 
     # -- decisions ---------------------------------------------------------------------------------
-
-    def _end_if_void(self, recovery: Recovery, now: float) -> bool:
-        """Ends a recovery that can no longer succeed; returns whether it did."""
-        state = self._state
-        refusal = state.roster.why_not_current(
-            recovery.learner_id, recovery.incarnation, state.term
-        )
-        if refusal is not None:
-            self._end(recovery, *refusal)
-        elif recovery.donor is not None and recovery.is_blocked and now >= recovery.due_at:
-            # This precedes `_check_donor`, which would blame the donor for the same standstill.
-            self._end(recovery, Reason.NO_PROGRESS, f"{recovery.learner_id} stopped reading")
-        else:
-            return False
-        return True
 
     def _check_donor(self, recovery: Recovery, now: float) -> None:
         if recovery.donor is None or recovery.phase is Phase.DELIVERING:
@@ -215,53 +186,52 @@ class RecoveryTracker:
             self._drop_donor(recovery, Reason.NO_PROGRESS, "the donor made no progress in time")
 
     def _choose(self, recovery: Recovery, now: float) -> None:
+        request = recovery.request
         able = [x for x in self._state.roster.live() if self._may_give(x, recovery)]
         if not able or len(recovery.tried) >= MAX_DONORS:
-            self._end(recovery, Reason.NO_DONOR, self._why_none(recovery))
+            why = "no other live learner has trained"
+            if recovery.tried:
+                why = f"none of {', '.join(recovery.tried)} could send its inner state"
+            self._end(recovery, Reason.NO_DONOR, why)
             return
         # Waiting for a neighbour costs less than a transfer over the site's link.
-        near = [x for x in able if recovery.site and x.site == recovery.site]
-        recovery.neighbour = "" if near else self._coming_neighbour(recovery.site)
-        free = [x for x in near or able if not self._gives(x.learner_id)]
+        near = [x for x in able if request.site and x.site == request.site]
+        recovery.neighbour = "" if near else self._coming_neighbour(request.site)
+        busy = {other.sender_id for other in self._recoveries.values()}
+        free = [x for x in near or able if x.learner_id not in busy]
         # The recovery stays in CHOOSING, and the next `advance` tries again.
         if recovery.neighbour or not free:
             return
-        donor = min(free, key=lambda x: self._rank(x, recovery))
-        recovery.donor = (donor.learner_id, donor.incarnation)
+        wanted = request.known_global_steps
+        donor = min(free, key=lambda x: self._rank(x, wanted))
+        recovery.donor = donor.identity
         recovery.tried.append(donor.learner_id)
         recovery.phase = Phase.ASKED
         recovery.asked_at = now
         recovery.is_blocked = recovery.is_copying = False
-        recovery.due_at = now + self._limit_s(donor.learner_id)
+        recovery.due_at = now + self._limit_s(donor)
         self._num_given[donor.learner_id] += 1
-        self._state.effects.append(
-            AskDonor(
-                recovery_id=recovery.recovery_id,
-                learner_id=donor.learner_id,
-                incarnation=donor.incarnation,
-                recipient_id=recovery.learner_id,
-                known_global_steps=recovery.known,
-            )
-        )
+        ask = AskDonor(*donor.identity, request.recovery_id, request.learner_id, wanted)
+        self._state.effects.append(ask)
 
     def _coming_neighbour(self, site: str) -> str:
         """Returns a site's learner that is receiving a state, or has one and has yet to step."""
         if not site:
             return ""
         for other in self._recoveries.values():
-            if other.site == site and other.donor is not None:
-                return other.learner_id
-        expected = self._next_donors.get(site)
+            if other.request.site == site and other.donor is not None:
+                return other.request.learner_id
+        expected, _ = self._next_donors.get(site, (None, 0.0))
         if expected is None or self._is_recovering(expected.learner_id):
             return ""
         learner = self._state.roster.current(expected.learner_id, expected.incarnation)
         is_coming = learner is not None and learner.live and not learner.stepped
         return expected.learner_id if is_coming else ""
 
-    def _rank(self, learner: Learner, recovery: Recovery) -> tuple[int, int, int, str]:
+    def _rank(self, learner: Learner, wanted: tuple[int, ...]) -> tuple[int, int, int, str]:
         """Prefers the fewest missing versions, then the fewest donations, then the newest."""
         known = learner.known_global_steps
-        num_missing = sum(a < b for a, b in zip(known, recovery.known, strict=True))
+        num_missing = sum(a < b for a, b in zip(known, wanted, strict=True))
         return num_missing, self._num_given[learner.learner_id], -sum(known), learner.learner_id
 
     def _may_give(self, learner: Learner, recovery: Recovery) -> bool:
@@ -269,73 +239,44 @@ class RecoveryTracker:
         return (
             learner.stepped
             and not learner.quarantine
-            and len(learner.known_global_steps) == len(recovery.known)
+            and len(learner.known_global_steps) == len(recovery.request.known_global_steps)
             and learner.learner_id not in recovery.tried
             and not self._is_recovering(learner.learner_id)
         )
 
     def _is_recovering(self, learner_id: str) -> bool:
-        return any(r.learner_id == learner_id for r in self._recoveries.values())
+        return any(r.request.learner_id == learner_id for r in self._recoveries.values())
 
-    def _gives(self, learner_id: str) -> bool:
-        return any(self._gives_to(r, learner_id) for r in self._recoveries.values())
-
-    def _gives_to(self, recovery: Recovery, learner_id: str) -> bool:
-        """Whether this learner is still sending for this recovery."""
-        return _is_donor(recovery, learner_id) and recovery.phase is not Phase.DELIVERING
-
-    def _limit_s(self, donor_id: str) -> float:
+    def _limit_s(self, donor: Learner) -> float:
         """Time allowed without progress: a push's limit plus time to finish the inner step.
 
         The minimum allows for a copying donor, which reports progress once per heartbeat interval.
         """
-        donor = self._state.roster.find(donor_id)
-        transfer_s = donor.transfer_s if donor is not None else None
-        step_s = (donor.step_s if donor is not None else None) or 0.0
         state = self._state
-        limit_s = state.pace.push_limit_s(transfer_s) + state.settings.overlap * step_s
+        steps_s = state.settings.overlap * (donor.step_s or 0.0)
+        limit_s = state.pace.push_limit_s(donor.transfer_s) + steps_s
         return max(limit_s, min(state.settings.heartbeat_timeout_s, state.settings.push_timeout_s))
 
-    def _why_none(self, recovery: Recovery) -> str:
-        if recovery.tried:
-            return f"none of {', '.join(recovery.tried)} could send its inner state"
-        return "no other live learner has trained"
-
     def _drop_donor(self, recovery: Recovery, reason: Reason, message: str) -> None:
-        assert recovery.donor is not None, "there is one to drop"
-        learner_id, _ = recovery.donor
+        dropped = DropDonor(recovery.request.recovery_id, recovery.donor_id, reason, message)
+        self._state.effects.append(dropped)
         recovery.donor = None
         recovery.phase = Phase.CHOOSING
-        self._state.effects.append(
-            DropDonor(
-                recovery_id=recovery.recovery_id,
-                learner_id=learner_id,
-                reason=reason,
-                message=message,
-            )
-        )
 
     def _end(self, recovery: Recovery, reason: Reason, message: str) -> None:
-        del self._recoveries[recovery.recovery_id]
-        self._state.effects.append(
-            EndRecovery(recovery_id=recovery.recovery_id, reason=reason, message=message)
-        )
-
-
-def _is_donor(recovery: Recovery, learner_id: str) -> bool:
-    return recovery.donor is not None and recovery.donor[0] == learner_id
+        del self._recoveries[recovery.request.recovery_id]
+        self._state.effects.append(EndRecovery(recovery.request.recovery_id, reason, message))
 
 
 def _detail(recovery: Recovery) -> str:
     if recovery.neighbour:
         return f"{recovery.neighbour} brings the inner state to the site, and donates after a step"
-    if recovery.donor is None:
+    if not (donor := recovery.donor_id):
         return "every possible donor is busy with another recovery"
-    donor = recovery.donor[0]
     if recovery.phase is Phase.ASKED and recovery.is_copying:
         return f"{donor} is copying its inner state"
     if recovery.phase is Phase.ASKED:
         return f"{donor} copies its inner state at its next inner step"
     if recovery.phase is Phase.DELIVERING or recovery.is_blocked:
-        return f"{recovery.learner_id} is reading the inner state of {donor}"
+        return f"{recovery.request.learner_id} is reading the inner state of {donor}"
     return f"{donor} is sending its inner state"

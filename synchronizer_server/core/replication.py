@@ -131,6 +131,8 @@ class ReplicationCore:
             removed since.
         num_unsafe: released rounds that a failover could lose.
         notified: the in-sync status last sent to each standby.
+        revision: number of the newest `WriteInSync` of this term; 0 before the first.
+        is_writing: whether that write is in flight.
         begun: whether our store's contents may be served.
         is_forced: True while we lead by a forced promotion. The in-sync set cannot be written then,
             so no standby is in sync, and only another forced promotion can replace us.
@@ -149,12 +151,12 @@ class ReplicationCore:
     members: set[str] = field(default_factory=set)
     num_unsafe: int = 0
     notified: dict[str, bool] = field(default_factory=dict)
+    revision: int = 0
+    is_writing: bool = False
     begun: bool = False
     is_forced: bool = False
     _begins_since: float | None = None
     _stored_in_sync: frozenset[str] | None = None
-    _writing: frozenset[str] | None = None
-    _revision: int = 0
     _retry_at: float = 0.0
     _waiting: int | None = None
     _waiting_since: float = 0.0
@@ -188,7 +190,11 @@ class ReplicationCore:
         """Registers a standby whose stream opened and that is now catching up."""
         pace = self.standbys[standby_id].pace if standby_id in self.standbys else StandbyPace()
         pace.stop_waiting()
-        self._forget_lost()
+        # Drop the disconnected standbys that cannot take over, since their ids may not return.
+        for lost in [k for k, x in self.standbys.items() if not x.connected]:
+            if lost not in self.may_be_in_sync:
+                del self.standbys[lost]
+                self.notified.pop(lost, None)
         self.standbys[standby_id] = Standby(standby_id=standby_id, pace=pace)
         self.notified.pop(standby_id, None)
         return self.advance(lease_held=lease_held, now=now)
@@ -263,7 +269,7 @@ class ReplicationCore:
         self, standby_ids: Collection[str], answer: bool | None, *, lease_held: bool, now: float
     ) -> list[Effect]:
         """Handles the answer to `WriteInSync`: True done, False refused, None unknown."""
-        self._writing = None
+        self.is_writing = False
         if answer:
             self._stored_in_sync = frozenset(standby_ids)
             self.members = set(self._stored_in_sync - {self.store_id})
@@ -279,7 +285,7 @@ class ReplicationCore:
         The read may predate a later write, so it never shrinks `may_be_in_sync`, and adds no member
         once the term has begun. If it differs from the confirmed set, the set is written again.
         """
-        if self._writing is not None or in_sync == self._stored_in_sync:
+        if self.is_writing or in_sync == self._stored_in_sync:
             return
         self._stored_in_sync = None
         self.may_be_in_sync |= frozenset(in_sync or ()) - {self.store_id}
@@ -294,12 +300,13 @@ class ReplicationCore:
         self._note_debts(now)
         self._end_waits(now)
         wanted = self._wanted(now)
-        if self._should_write(wanted, now):
+        may_write = not (self.is_forced or self.is_writing) and now >= self._retry_at
+        if may_write and wanted != self._stored_in_sync:
             self.members |= wanted - {self.store_id}
             self.may_be_in_sync |= self.members
-            self._writing = wanted
-            self._revision += 1
-            effects.append(WriteInSync(wanted, self._revision))
+            self.is_writing = True
+            self.revision += 1
+            effects.append(WriteInSync(wanted, self.revision))
         self.begun = self.begun or self._may_begin(self._begins_since, now)
         effects += self._release(lease_held=lease_held, now=now)
         effects += self._notify_changes()
@@ -308,7 +315,7 @@ class ReplicationCore:
     def wake_at(self, now: float) -> float | None:
         """The next deadline, seconds; None if there is none."""
         times = [self._due_at(s) for s in self.standbys.values() if s.owes_since is not None]
-        if self._writing is None:
+        if not self.is_writing:
             times.append(self._retry_at)
         if self._waiting is not None:
             times.append(self._waiting_since + self.ack_timeout_s)
@@ -317,47 +324,30 @@ class ReplicationCore:
         return min((at for at in times if at > now), default=None)
 
     @property
-    def revision(self) -> int:
-        """Number of the newest `WriteInSync` of this term; 0 before the first."""
-        return self._revision
-
-    @property
-    def is_writing(self) -> bool:
-        """Whether a write to the lease store is in flight."""
-        return self._writing is not None
-
-    @property
     def has_successor(self) -> bool:
         """Whether a connected standby could take over immediately."""
         return any(s.connected and self.notified.get(s.standby_id) for s in self.standbys.values())
 
     def volunteer(self, since: float) -> str:
         """Returns an in-sync standby that has offered to lead since then; empty if none has."""
-        for standby_id, x in self._successors().items():
+        for x in self._successors():
             if x.offers_to_lead and x.answered_at > since and x.acked >= self.published:
-                return standby_id
+                return x.standby_id
         return ""
 
     def is_unanswered(self, since: float) -> bool:
         """Whether some standby may take over, and none of them has answered since then."""
-        successors = self._successors().values()
+        successors = self._successors()
         return bool(successors) and all(x.answered_at <= since for x in successors)
 
-    def _successors(self) -> dict[str, Standby]:
-        return {k: x for k, x in self.standbys.items() if k in self.may_be_in_sync}
+    def _successors(self) -> list[Standby]:
+        return [x for k, x in self.standbys.items() if k in self.may_be_in_sync]
 
     @property
     def lag(self) -> int:
         """Number of published rounds that the most current standby lacks."""
         acked = [s.acked for s in self.standbys.values() if s.connected]
         return max(self.published - max(acked), 0) if acked else 0
-
-    def _forget_lost(self) -> None:
-        """Drops disconnected standbys that cannot take over, since their ids may not return."""
-        for standby in list(self.standbys.values()):
-            if not standby.connected and standby.standby_id not in self.may_be_in_sync:
-                del self.standbys[standby.standby_id]
-                self.notified.pop(standby.standby_id, None)
 
     # -- the in-sync set ---------------------------------------------------------------------------
 
@@ -394,9 +384,8 @@ class ReplicationCore:
 
     def _wanted(self, now: float) -> frozenset[str]:
         """The stores that keep up and therefore belong in the in-sync set."""
-        return frozenset(
-            {self.store_id} | {s.standby_id for s in self.standbys.values() if self._fits(s, now)}
-        )
+        fitting = (standby_id for standby_id, x in self.standbys.items() if self._fits(x, now))
+        return frozenset({self.store_id, *fitting})
 
     def _fits(self, standby: Standby, now: float) -> bool:
         is_in = standby.standby_id in self.members
@@ -414,22 +403,12 @@ class ReplicationCore:
         # A member gets time to acknowledge. Any other standby must catch up completely first.
         return is_in and now < self._due_at(standby)
 
-    def _should_write(self, wanted: frozenset[str], now: float) -> bool:
-        if self.is_forced or self._writing is not None or now < self._retry_at:
-            return False
-        if self._stored_in_sync is not None:
-            return wanted != self._stored_in_sync
-        return True
-
     def _notify_changes(self) -> list[Effect]:
         """Notifies each connected standby once whenever its in-sync status changes."""
         effects: list[Effect] = []
+        in_sync = self.may_be_in_sync.intersection(self._stored_in_sync or ())
         for standby in self.standbys.values():
-            is_in = (
-                self._stored_in_sync is not None
-                and standby.standby_id in self._stored_in_sync
-                and standby.standby_id in self.may_be_in_sync
-            )
+            is_in = standby.standby_id in in_sync
             if standby.connected and self.notified.get(standby.standby_id) != is_in:
                 self.notified[standby.standby_id] = is_in
                 effects.append(NotifyStandby(standby.standby_id, is_in))

@@ -54,7 +54,7 @@ def skip_trained(cut: RoundRecord, newest: RoundRecord) -> RoundRecord:
         # The snapshot can be ahead of the newest record if an earlier restore went further back.
         behind, further = sorted((earlier, later), key=lambda source: source.record.num_issued)
         for free in further.record.returned:
-            further.skip(free.without(behind.find_free(free)))
+            further.skip(free.without(behind.free.common(free)))
         restored.sources[name] = further
     return replace(cut, data=restored.record)
 

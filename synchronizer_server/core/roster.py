@@ -28,11 +28,9 @@ from enum import StrEnum
 from typing import Final
 
 from decoupled_diloco.errors import Reason
-from decoupled_diloco.values.counts import MOST_STEPS
 from decoupled_diloco.values.versions import Incarnation
-from synchronizer_server.core.events import LearnerJoined, StepReported
+from synchronizer_server.core.events import IncarnationTaken, LearnerJoined, StepReported
 from synchronizer_server.core.pacing import RECENT_STEPS, sorted_fleet_step_s
-from synchronizer_server.core.records import DrainRecord
 from synchronizer_server.core.spans import Span
 
 _RATE_SMOOTHING: Final = 0.2
@@ -165,6 +163,11 @@ class Learner:
     site: str = ""
 
     @property
+    def identity(self) -> tuple[str, Incarnation]:
+        """Its id and incarnation, with which events and effects begin."""
+        return self.learner_id, self.incarnation
+
+    @property
     def live(self) -> bool:
         """True while its report stream is open and its heartbeats arrive in time."""
         return self.state is LearnerState.LIVE
@@ -241,6 +244,10 @@ class Roster:
     def __iter__(self) -> Iterator[Learner]:
         return iter(self._learners.values())
 
+    def __getitem__(self, learner_id: str) -> Learner:
+        """Returns a learner that has joined at some time. The roster forgets none."""
+        return self._learners[learner_id]
+
     def __len__(self) -> int:
         return len(self._learners)
 
@@ -306,9 +313,9 @@ class Roster:
         number = learner.incarnation.number if learner is not None else 0
         return Incarnation(term, 1 + max(number, self._taken.get(learner_id, 0)))
 
-    def reserve_incarnation(self, learner_id: str, number: int) -> None:
+    def reserve_incarnation(self, event: IncarnationTaken) -> None:
         """Reserves an incarnation number that the membership store knows but no record does."""
-        self._taken[learner_id] = max(number, self._taken.get(learner_id, 0))
+        self._taken[event.learner_id] = max(event.number, self._taken.get(event.learner_id, 0))
 
     def num_around(self) -> int:
         """The number of learners that have neither left nor timed out."""
@@ -330,10 +337,6 @@ class Roster:
             self._steps_s = self._least_rate = None
         return self._taking_part
 
-    def ready(self, global_step: int) -> list[Learner]:
-        """Learners that take part and can serve this round, by id."""
-        return [x for x in self.taking_part() if x.can_serve(global_step)]
-
     def move(self, learner: Learner, state: LearnerState) -> None:
         """Changes a learner's state."""
         self.recall(learner.learner_id)
@@ -345,38 +348,11 @@ class Roster:
         learner.quarantine = reason
         self._taking_part = None
 
-    def restore(
-        self,
-        learner_id: str,
-        *,
-        incarnation: Incarnation,
-        shard: int,
-        local_step: int,
-        last_seen_at: float,
-        expected: bool,
-        drain: DrainRecord | None,
-    ) -> None:
-        """Restores a learner from a round record.
-
-        A drained learner stays drained. Any other is expected if it sent a heartbeat recently, and
-        otherwise disconnected. A local step too large to continue from is reset to 0.
-        """
-        known_step = local_step if local_step <= MOST_STEPS else 0
-        state = LearnerState.EXPECTED if expected else LearnerState.DISCONNECTED
-        if drain is not None and drain.has_left:
-            state = LearnerState.DRAINED
-        self._has_expected = self._has_expected or state is LearnerState.EXPECTED
-        self._num_around = None
-        self._learners[learner_id] = self._recent[learner_id] = Learner(
-            learner_id=learner_id,
-            incarnation=incarnation,
-            shard=shard,
-            last_seen_at=last_seen_at,
-            state=state,
-            local_step=known_step,
-            asked_step=known_step,
-            drain=drain.reason if drain is not None else "",
-        )
+    def add(self, learner: Learner) -> None:
+        """Adds a learner, or replaces its earlier incarnation, which must be recent."""
+        self._learners[learner.learner_id] = self._recent[learner.learner_id] = learner
+        self._has_expected |= learner.state is LearnerState.EXPECTED
+        self._live = self._taking_part = self._num_around = None
 
     def join(self, event: LearnerJoined, now: float) -> Learner:
         """Registers a new incarnation, which fences every earlier one.
@@ -411,9 +387,8 @@ class Roster:
             learner.merged_steps = before.merged_steps
             learner.counters_cut = before.counters_cut
             learner.quarantine = before.quarantine
-        self._learners[event.learner_id] = self._recent[event.learner_id] = learner
         self._taken.pop(event.learner_id, None)
-        self._live = self._taking_part = self._num_around = None
+        self.add(learner)
         return learner
 
     def opened(self, learner: Learner, now: float) -> None:
@@ -502,7 +477,7 @@ class Roster:
         return self._least_rate
 
     def median_step_s(self) -> float | None:
-        """`fleet_step_s` of the learners that take part, seconds; None before any has one."""
+        """`sorted_fleet_step_s` of the learners that take part."""
         learners = self.taking_part()
         if self._steps_s is None:
             self._steps_s = sorted([x.pace_s for x in learners if x.pace_s is not None])

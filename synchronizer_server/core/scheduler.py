@@ -20,44 +20,29 @@ accepted. Only the newest rounds are ever abandoned, when the run ends, the lead
 last sync is put off; see `length`.
 """
 
-import math
 import statistics
 from collections.abc import Collection
-from dataclasses import dataclass, field
 
 from decoupled_diloco.errors import Reason
+from synchronizer_server.core import effects as fx
+from synchronizer_server.core import events as ev
 from synchronizer_server.core.damping import Damper
-from synchronizer_server.core.effects import (
-    Completed,
-    MergeRound,
-    PersistRound,
-    PublishRound,
-    RollBackFailed,
-    RoundSummary,
-    SendPull,
-    SendSchedule,
-    SendStop,
-)
-from synchronizer_server.core.events import PersistFailed, RoundMerged, RoundPersisted
 from synchronizer_server.core.pushes import PushHandler, dropped
 from synchronizer_server.core.roster import Learner
 from synchronizer_server.core.rounds import Pending, Round, RoundInput, RoundState
 from synchronizer_server.core.spans import SpanPlanner
-from synchronizer_server.core.state import CoreState
+from synchronizer_server.core.state import CoreState, RollBackOrder
 
 
-@dataclass(slots=True)
 class Scheduler:
     """Decides what every round does next."""
 
-    state: CoreState
-    pushes: PushHandler
-    spans: SpanPlanner
-    _absent_at: int = 0
-    _damper: Damper = field(init=False)
-
-    def __post_init__(self) -> None:
-        self._damper = Damper(self.state)
+    def __init__(self, state: CoreState, pushes: PushHandler) -> None:
+        self.state = state
+        self.pushes = pushes
+        self.spans = SpanPlanner(state.pace)
+        self._damper = Damper(state)
+        self._absent_at = 0
 
     def advance(self, now: float) -> None:
         """Applies every transition that is possible at ``now``."""
@@ -84,10 +69,11 @@ class Scheduler:
                 self._prolong_last_sync(round_)
                 round_.move(RoundInput.IN_TURN)
                 round_.persisted_as = self._summary(round_)
-                state.effects.append(PersistRound(summary=round_.persisted_as))
+                state.effects.append(fx.PersistRound(summary=round_.persisted_as))
                 return True
-        if state.draining:
-            self._abandon_collecting()
+        # Only the newest: abandoning an older one would leave a gap below what is committed.
+        while state.draining and state.rounds and state.rounds[-1].collecting:
+            state.rounds.pop().move(RoundInput.ABANDON)
         active = self._collecting_round()
         if active is None:
             return self._try_open(now)
@@ -100,7 +86,7 @@ class Scheduler:
             return self._try_quorum(active, now)
         return self._try_end_grace(active, now)
 
-    def _summary(self, round_: Round) -> RoundSummary:
+    def _summary(self, round_: Round) -> fx.RoundSummary:
         """Builds the summary to persist, and settles the learners' work and data."""
         state = self.state
         # A retry after a failed write comes here again, and must not count the work twice.
@@ -172,10 +158,7 @@ class Scheduler:
         return True
 
     def _send_schedule(self) -> None:
-        state = self.state
-        state.effects.append(
-            SendSchedule(global_step=state.committed, due_fragments=state.due_fragments())
-        )
+        self.state.effects.append(fx.SendSchedule(self.state.committed, self.state.due_fragments()))
 
     # -- quorum and grace ------------------------------------------------------------------------
 
@@ -184,7 +167,7 @@ class Scheduler:
 
         A learner that has just left quarantine is pulled by only one round at a time.
         """
-        ready = self.state.roster.ready(round_.global_step)
+        ready = [x for x in self.state.roster.taking_part() if x.can_serve(round_.global_step)]
         if not round_.accepted and self.state.quarantine.is_empty:
             return ready
         return [
@@ -203,6 +186,11 @@ class Scheduler:
             for x in self.state.roster.taking_part()
             if not x.can_serve(round_.global_step) and x.learner_id not in round_.accepted
         ]
+
+    def on_quorum_set(self, event: ev.QuorumSet) -> None:
+        """Sets K, also for the rounds in flight."""
+        assert event.quorum >= 1, "checked where it was set"
+        self.state.quorum = event.quorum
 
     def _has_quorum(self, round_: Round, num_learners: int) -> bool:
         """Whether so many suffice. Those that rest, and owe this round nothing, count too."""
@@ -242,15 +230,17 @@ class Scheduler:
     def _try_quorum(self, round_: Round, now: float) -> bool:
         if not self._quorum_is_there(round_):
             return False
+        pace = self.state.pace
         first = round_.quorum_at is None
-        round_.startup = (round_.startup and first) or self.state.pace.step_s is None
+        round_.startup = (round_.startup and first) or pace.step_s is None
         if first:
             round_.quorum_s = now - round_.opened_at
             # A startup round also waits for processes to start, which is not the fleet's pace.
             if not round_.startup:
-                self.state.pace.observe_quorum(round_.quorum_s)
+                pace.observe_quorum(round_.quorum_s)
         round_.quorum_at = now
-        round_.grace_s = self._grace_s(round_)
+        startup_s = pace.startup_grace_s(self.state.committed)
+        round_.grace_s = startup_s if round_.startup else pace.grace_s()
         round_.move(RoundInput.QUORUM_REACHED)
         return True
 
@@ -273,10 +263,6 @@ class Scheduler:
         if (at or state.now) - round_.opened_at > state.pace.push_limit_s(None):
             return set()
         return state.links.spared(state.quorum, state.now)
-
-    def _grace_s(self, round_: Round) -> float:
-        pace = self.state.pace
-        return pace.startup_grace_s(self.state.committed) if round_.startup else pace.grace_s()
 
     def _try_end_grace(self, round_: Round, now: float) -> bool:
         everybody = not self._is_any_absent(round_) and not self.missing_at_start(round_)
@@ -367,7 +353,7 @@ class Scheduler:
             # If this round has dropped the learner before, its new push has the same key, and must
             # not get the earlier answer.
             self.pushes.forget((name, incarnation, step, fragment))
-            state.effects.append(SendPull(name, incarnation, step, fragment))
+            state.effects.append(fx.SendPull(name, incarnation, step, fragment))
 
     def _measure_h(self, round_: Round) -> float | None:
         """Inner steps of the median live learner since this fragment's previous merge.
@@ -387,6 +373,13 @@ class Scheduler:
 
     # -- rollback ----------------------------------------------------------------------------------
 
+    def on_roll_back(self, event: ev.RollBack) -> None:
+        """Orders a rollback, which the fragment's next round carries out."""
+        target = self.state.lineage.before(event.fragment)
+        assert target is not None, "checked where it was ordered"
+        order = RollBackOrder(target=target, reason=event.reason)
+        self.state.roll_backs.setdefault(event.fragment, order)
+
     def _roll_back(self, round_: Round, now: float) -> bool:
         """Turns a round into a rollback of its fragment. Returns False if none applies.
 
@@ -402,7 +395,7 @@ class Scheduler:
         # Rounds of this fragment were published after the order, and have displaced the target.
         if not state.lineage.retains(round_.fragment, order.target):
             message = f"version {order.target} of fragment {round_.fragment} is no longer retained"
-            state.effects.append(RollBackFailed(fragment=round_.fragment, message=message))
+            state.effects.append(fx.RollBackFailed(fragment=round_.fragment, message=message))
             return True
         self.pushes.drop_early(fragment=round_.fragment)
         for learner_id in list(round_.pending):
@@ -413,56 +406,48 @@ class Scheduler:
         round_.rolled_back = order.reason
         round_.grace_ended_at = now
         self._send_schedule()  # It has the learners give up the work that builds on the damage.
-        state.effects.append(
-            MergeRound(
-                global_step=round_.global_step,
-                fragment=round_.fragment,
-                roll_back_to=order.target,
-            )
-        )
+        state.effects.append(fx.MergeRound(round_.global_step, round_.fragment, order.target))
         return True
 
     # -- pulling, merging, committing ------------------------------------------------------------
 
     def _settle_pulling(self, round_: Round) -> None:
-        self._end_failed_spans(round_)
+        # One bad step, or one freeze, must not fail in every round of its span.
+        for learner_id, reason in round_.dropped.items():
+            if reason is not Reason.NOT_READY:
+                self.state.roster[learner_id].span.end()
         num_excused = self.pushes.review_norms(round_)
         if self._has_quorum(round_, len(round_.accepted) + num_excused):
             round_.move(RoundInput.FULL)
             self.state.links.on_full(round_)
             round_.damping = self._damper.on_full(round_)
-            self.state.effects.append(
-                MergeRound(global_step=round_.global_step, fragment=round_.fragment)
-            )
+            self.state.effects.append(fx.MergeRound(round_.global_step, round_.fragment))
         else:
             # The accepted pushes stay in the sum. The schedule asks for this fragment again.
             round_.move(RoundInput.TOO_FEW_ACCEPTED)
             self._send_schedule()
 
-    def _end_failed_spans(self, round_: Round) -> None:
-        """Keeps one bad step, or one freeze, from failing in every round of its span."""
-        for learner_id, reason in round_.dropped.items():
-            learner = self.state.roster.find(learner_id)
-            if learner is not None and reason is not Reason.NOT_READY:
-                learner.span.end()
-
-    def on_sum_lost(self, global_step: int) -> None:
+    def on_sum_lost(self, event: ev.SumLost) -> None:
         """Empties a round so that it collects again. An abandoned round stays abandoned."""
-        if (early := self.state.early.get(global_step)) is not None:
+        if (early := self.state.early.get(event.global_step)) is not None:
             self.pushes.take_back(early)
-        if (round_ := self.state.round(global_step)) is not None:
+        if (round_ := self.state.round(event.global_step)) is not None:
             self.pushes.take_back(round_)
             # With no push pending or accepted, a pulling round collects again at `advance`.
             if round_.state is RoundState.MERGING:
                 round_.move(RoundInput.SUM_LOST)
 
-    def on_merged(self, event: RoundMerged) -> None:
+    def on_merged(self, event: ev.RoundMerged) -> None:
         """Records the result of a round's outer step."""
         round_ = self._in_flight(event.global_step)
         round_.version = event.version
         round_.move(RoundInput.MERGED)
 
-    def on_persisted(self, event: RoundPersisted, now: float) -> None:
+    def on_held(self, event: ev.RoundHeld) -> None:
+        """Records why a persisted round or seed is not published yet."""
+        self.state.held = (event.reason, event.detail)
+
+    def on_persisted(self, event: ev.RoundPersisted) -> None:
         """Publishes a round that has been persisted."""
         state = self.state
         state.held = ("", "")
@@ -474,19 +459,23 @@ class Scheduler:
         state.early.pop(round_.global_step, None)  # A rollback has left it empty.
         state.committed = round_.global_step
         state.length.on_published(state.num_tokens, state.num_fragments)
-        sync_s = now - round_.grace_ended_at
+        sync_s = state.now - round_.grace_ended_at
         if round_.rolled_back:
             state.lineage.restart(round_.fragment, round_.version)
         else:
             state.lineage.advance(round_.fragment, round_.version)
             state.pace.observe_sync(sync_s)
-        state.effects.append(PublishRound(summary=round_.persisted_as, sync_s=sync_s))
+        state.effects.append(fx.PublishRound(summary=round_.persisted_as, sync_s=sync_s))
         self._send_schedule()
 
-    def on_persist_failed(self, event: PersistFailed, now: float) -> None:
-        """Schedules a retry for a round that could not be persisted."""
+    def on_persist_failed(self, event: ev.PersistFailed) -> None:
+        """Schedules a retry for a round or a seed that could not be persisted."""
+        retry_at = self.state.now + event.retry_after_s
+        if event.global_step == 0:
+            self.state.seed_retry_at = retry_at
+            return
         round_ = self._in_flight(event.global_step)
-        round_.retry_at = now + event.retry_after_s
+        round_.retry_at = retry_at
         round_.move(RoundInput.PERSIST_FAILED)
 
     def _in_flight(self, global_step: int) -> Round:
@@ -566,10 +555,9 @@ class Scheduler:
             if any(x.owes(fragment) for x in state.roster.taking_part()):
                 state.length.add_round()
 
-    def _abandon_collecting(self) -> None:
-        # Only the newest: abandoning an older one would leave a gap below what is committed.
-        while self.state.rounds and self.state.rounds[-1].collecting:
-            self.state.rounds.pop().move(RoundInput.ABANDON)
+    def on_drain_started(self, _: ev.DrainStarted) -> None:
+        """Lets no further round open."""
+        self.state.draining = True
 
     def _complete(self) -> None:
         state = self.state
@@ -580,8 +568,8 @@ class Scheduler:
         state.complete = True
         self.pushes.drop_early()
         if state.finished:
-            state.effects.append(SendStop(global_step=state.committed))
-        state.effects.append(Completed(global_step=state.committed))
+            state.effects.append(fx.SendStop(global_step=state.committed))
+        state.effects.append(fx.Completed(global_step=state.committed))
 
     def deadlines(self, now: float) -> list[float]:
         """Times at which a round may advance without an event, seconds."""
@@ -595,8 +583,7 @@ class Scheduler:
             elif round_.state is RoundState.MERGED and round_ is state.rounds[0]:
                 times.append(round_.retry_at)
             if round_.pending:
-                late_at = min([pending.late_at for pending in round_.pending.values()])
-                times += [late_at] if late_at < math.inf else []
+                times.append(min([pending.late_at for pending in round_.pending.values()]))
             if round_.is_overdue and not round_.collecting and len(round_.accepted) < state.quorum:
                 times.append(round_.asks_more_at)
         return times

@@ -16,15 +16,9 @@ from typing import Final
 
 from decoupled_diloco.errors import Reason
 from decoupled_diloco.values.versions import Incarnation
-from synchronizer_server.core.effects import (
-    CloseStream,
-    GrantSeed,
-    LearnerChanged,
-    PersistSeed,
-    PublishSeed,
-)
-from synchronizer_server.core.events import SeedForbidden, SeedPersisted, SeedProgressed, SeedStaged
-from synchronizer_server.core.roster import LearnerState
+from synchronizer_server.core import events as ev
+from synchronizer_server.core.effects import CloseStream, GrantSeed, PersistSeed, PublishSeed
+from synchronizer_server.core.roster import Learner, LearnerState
 from synchronizer_server.core.state import CoreState
 
 _LEAST_PROGRESS_BYTES: Final = 1 << 20
@@ -39,43 +33,41 @@ class Seeding:
     _staged_bytes: dict[int, int] = field(default_factory=dict)
     _num_stalled: int = 0
 
-    def on_joined(self, learner_id: str, incarnation: Incarnation, now: float) -> None:
+    def on_joined(self, learner: Learner) -> None:
         """Makes a joining learner the seeder, unless another learner is seeding."""
         state = self.state
         if state.seeded or state.seed_persisting or state.seed_forbidden:
             return
         # If the seeder itself joins again, it starts over. It may be a new process with other
         # weights.
-        if state.seeder is not None and state.seeder[0] != learner_id:
+        if state.seeder is not None and state.seeder[0] != learner.learner_id:
             return
-        state.seeder = (learner_id, incarnation)
+        state.seeder = learner.identity
         state.seeded_fragments.clear()
         self._staged_bytes.clear()
-        state.seed_progress_at = now
-        state.effects.append(GrantSeed(learner_id=learner_id, incarnation=incarnation))
+        state.seed_progress_at = state.now
+        state.effects.append(GrantSeed(*learner.identity))
 
-    def on_forbidden(self, event: SeedForbidden) -> None:
+    def on_forbidden(self, event: ev.SeedForbidden) -> None:
         """Cancels and forbids seeding, because the run already has merged rounds."""
         state = self.state
-        if state.seeded or state.seed_persisting:
-            return
-        state.seed_forbidden = event.learner_id
-        state.seeded_fragments.clear()
-        state.seeder = None
+        if not (state.seeded or state.seed_persisting):
+            state.seed_forbidden = event.learner_id
+            self.on_lost(state.seeder)
 
-    def on_lost(self, learner_id: str, incarnation: Incarnation) -> None:
+    def on_lost(self, identity: tuple[str, Incarnation] | None) -> None:
         """Discards the partial seed if the lost learner was the seeder."""
         state = self.state
-        if state.seeder != (learner_id, incarnation) or state.seed_persisting:
-            return
-        state.seeder = None
-        state.seeded_fragments.clear()
+        if state.seeder == identity and not state.seed_persisting:
+            state.seeder = None
+            state.seeded_fragments.clear()
 
-    def on_shards_changed(self, problem: str) -> None:
-        """Discards the partial seed when a shard is lost, because it may return empty."""
+    def on_shards_changed(self, event: ev.ShardsChanged) -> None:
+        """Records the change. A lost shard may return empty, so a partial seed is discarded."""
         state = self.state
-        if problem and not state.shards_problem and state.seeder is not None:
-            self.on_lost(*state.seeder)
+        if event.problem and not state.shards_problem and state.seeder is not None:
+            self.on_lost(state.seeder)
+        state.shards_problem = event.problem
 
     def advance(self, now: float) -> None:
         """Replaces a stalled seeder, and retries a failed write of the seed.
@@ -92,24 +84,15 @@ class Seeding:
         at = self.deadline()
         if state.seeder is not None and not state.seed_persisting and at is not None and now >= at:
             self._num_stalled += 1
-            self.on_lost(*state.seeder)
+            self.on_lost(state.seeder)
         if state.seeder is not None or state.draining or state.seed_forbidden:
             return
         for learner in list(state.roster.live()):
             state.roster.move(learner, LearnerState.DISCONNECTED)
-            state.effects += [
-                LearnerChanged(
-                    learner_id=learner.learner_id,
-                    incarnation=learner.incarnation,
-                    state=str(learner.state),
-                    reason="asked to join again, so that a learner can upload the initial weights",
-                ),
-                CloseStream(
-                    learner_id=learner.learner_id,
-                    incarnation=learner.incarnation,
-                    reason=Reason.UNKNOWN_LEARNER,
-                ),
-            ]
+            state.announce(
+                learner, "asked to join again, so that a learner can upload the initial weights"
+            )
+            state.effects.append(CloseStream(*learner.identity, Reason.UNKNOWN_LEARNER))
 
     def deadline(self) -> float | None:
         """The next retry or seeder timeout, seconds; None if there is none."""
@@ -118,16 +101,11 @@ class Seeding:
             return None
         if state.seed_persisting:
             return state.seed_retry_at
-        if state.seeder is None or not self._others_live():
+        if state.seeder is None or all(x.identity == state.seeder for x in state.roster.live()):
             return None  # A slow seeder is better than none.
         # A seeder is silent while it reads a fragment. The timeout doubles with each stalled
         # seeder, in case every learner needs longer than that.
         return state.seed_progress_at + state.settings.push_timeout_s * 2.0**self._num_stalled
-
-    def _others_live(self) -> bool:
-        seeder = self.state.seeder
-        live = self.state.roster.live()
-        return any(seeder != (x.learner_id, x.incarnation) for x in live)
 
     def refusal(self, learner_id: str, incarnation: Incarnation, fragment: int) -> Reason | None:
         """Returns why this learner may not seed this fragment, or None if it may."""
@@ -142,28 +120,31 @@ class Seeding:
             return Reason.UNKNOWN_FRAGMENT
         return None
 
-    def on_progressed(self, event: SeedProgressed, now: float) -> None:
+    def on_progressed(self, event: ev.SeedProgressed) -> None:
         """Extends the seeder's deadline. Bytes that it sends a second time do not."""
+        state = self.state
+        if (learner := state.roster.current(event.learner_id, event.incarnation)) is not None:
+            learner.last_seen_at = state.now
         if self.refusal(event.learner_id, event.incarnation, event.fragment) is not None:
             return
         if event.staged_bytes >= self._staged_bytes.get(event.fragment, 0) + _LEAST_PROGRESS_BYTES:
             self._staged_bytes[event.fragment] = event.staged_bytes
-            self.state.seed_progress_at = now
+            state.seed_progress_at = state.now
 
-    def on_staged(self, event: SeedStaged, now: float) -> None:
+    def on_staged(self, event: ev.SeedStaged) -> None:
         """Records a staged fragment, and persists the seed after the last one."""
         state = self.state
         if self.refusal(event.learner_id, event.incarnation, event.fragment) is not None:
             return
         # Sending a fragment again is no progress, or a seeder could keep the run waiting for ever.
         if event.fragment not in state.seeded_fragments:
-            state.seed_progress_at = now
+            state.seed_progress_at = state.now
         state.seeded_fragments.add(event.fragment)
         if len(state.seeded_fragments) == state.num_fragments:
             state.seed_persisting = True
             state.effects.append(PersistSeed())
 
-    def on_persisted(self, event: SeedPersisted) -> None:
+    def on_persisted(self, event: ev.SeedPersisted) -> None:
         """Publishes the persisted seed, after which rounds can open."""
         state = self.state
         state.seed_persisting = False

@@ -17,6 +17,7 @@ The synchronizer's state alone makes a valid snapshot: a learner that is left ou
 one.
 """
 
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
@@ -64,6 +65,10 @@ class PendingSnapshot:
             return self.deadline
         return self.progress[learner_id][1] + (self.deadline - self.begun_at)
 
+    def sorted_outcomes(self) -> tuple[dict[str, Incarnation], dict[str, str]]:
+        """Returns copies of ``recorded`` and ``left_out``, in order of the learners' ids."""
+        return dict(sorted(self.recorded.items())), dict(sorted(self.left_out.items()))
+
     def is_advance(self, learner_id: str, progress: int) -> bool:
         """Whether an awaited learner's progress count differs from its last one."""
         last, _ = self.progress.get(learner_id, (0, 0.0))
@@ -92,16 +97,15 @@ class Snapshots:
 
     # -- events ------------------------------------------------------------------------------------
 
-    def on_published(self, now: float) -> None:
+    def on_published(self) -> None:
         """Begins a snapshot at the round just published, if one is due or requested."""
         state = self._state
-        step = self._state.committed
-        due = self._next_due is not None and step >= self._next_due
+        due = state.committed >= self._next_due
         self._has_tried = False
         self._is_final_due = state.settings.snapshot_every != 0
         # The learners of a complete run may take no further step, at which they would save.
         if self.pending is None and not state.finished and (due or self.wanted):
-            self._begin(state.roster.live(), now)
+            self._begin(state.roster.live())
 
     @property
     def is_at_rest(self) -> bool:
@@ -113,7 +117,7 @@ class Snapshots:
         have_left = is_empty and any(x.state is LearnerState.LEFT for x in state.roster)
         return state.finished or (have_left and all(x.collecting for x in state.rounds))
 
-    def _begin_at_rest(self, now: float) -> None:
+    def _begin_at_rest(self) -> None:
         """Begins a snapshot of the last round, once the training is over.
 
         An automatic snapshot waits until no learner is live, so that it includes their buffers.
@@ -123,9 +127,9 @@ class Snapshots:
         has_ended = state.finished or has_script_ended
         is_due = self.wanted or (self._is_final_due and has_ended and not state.roster.live())
         if is_due and self.pending is None and not self._has_tried and self.is_at_rest:
-            self._begin((), now)
+            self._begin(())
 
-    def _begin(self, live: Sequence[Learner], now: float) -> None:
+    def _begin(self, live: Sequence[Learner]) -> None:
         state = self._state
         step = self._state.committed
         self._next_due = self._due_after(step)
@@ -140,38 +144,59 @@ class Snapshots:
         awaited = {x.learner_id: x.incarnation for x in live if x.learner_id not in left_out}
         self.pending = PendingSnapshot(
             global_step=step,
-            begun_at=now,
-            deadline=now + self._bound_s(),
+            begun_at=state.now,
+            deadline=state.now + self._bound_s(),
             awaited=awaited,
             left_out=left_out,
         )
         state.effects.append(BeginSnapshot(global_step=step, awaited=tuple(awaited)))
 
-    def take(self, event: ev.SnapshotEvent, now: float) -> None:
-        """Handles a snapshot event."""
-        match event:
-            case ev.SnapshotWanted():
-                self.wanted = True
-                # At rest, a request repeats a failed snapshot, but not one that is in progress.
-                self._has_tried &= self.pending is not None
-            case ev.SnapshotProgressed():
-                self._progressed(event, now)
-            case ev.SnapshotRecorded():
-                self._recorded(event, now)
-            case ev.SnapshotKept():
-                self._end(event.global_step, "")
-            case ev.SnapshotFailed():
-                self._end(event.global_step, event.message)
+    def on_wanted(self, _: ev.SnapshotWanted) -> None:
+        """Records an operator's request."""
+        self.wanted = True
+        # At rest, a request repeats a failed snapshot, but not one that is in progress.
+        self._has_tried &= self.pending is not None
+
+    def on_progressed(self, event: ev.SnapshotProgressed) -> None:
+        """Restarts an awaited learner's timeout."""
+        pending = self.pending
+        if pending is None or pending.awaited.get(event.learner_id) != event.incarnation:
+            return
+        if pending.is_advance(event.learner_id, event.progress):
+            pending.progress[event.learner_id] = (event.progress, self._state.now)
+
+    def on_recorded(self, event: ev.SnapshotRecorded) -> None:
+        """Stops awaiting a learner that has written its checkpoint, or cannot."""
+        pending = self.pending
+        if pending is None or pending.global_step != event.global_step:
+            return  # The checkpoint comes too late for its snapshot's manifest.
+        if pending.awaited.get(event.learner_id) != event.incarnation:
+            return  # It was left out meanwhile, or has sent its notice again.
+        del pending.awaited[event.learner_id]
+        if event.missing:
+            pending.left_out[event.learner_id] = event.missing
+        else:
+            pending.recorded[event.learner_id] = event.incarnation
+            self._longest_s = max(self._longest_s or 0.0, self._state.now - pending.begun_at)
+
+    def on_ended(self, event: ev.SnapshotKept | ev.SnapshotFailed) -> None:
+        """Ends the pending snapshot."""
+        pending = self.pending
+        if pending is not None and pending.global_step == event.global_step:
+            self.pending = None
+            failure = event.message if isinstance(event, ev.SnapshotFailed) else ""
+            recorded, left_out = pending.sorted_outcomes()
+            ended = EndSnapshot(pending.global_step, tuple(recorded), left_out, failure)
+            self._state.effects.append(ended)
 
     def advance(self, now: float) -> None:
         """Leaves out lost and late learners, and writes the manifest once none is awaited."""
-        self._begin_at_rest(now)
+        self._begin_at_rest()
         pending = self.pending
         if pending is None or pending.keeping:
             return
-        for learner_id, incarnation in list(pending.awaited.items()):
-            reason = self._why_out(learner_id, incarnation, now)
-            if reason is not None:
+        for learner_id in list(pending.awaited):
+            if reason := self._why_out(pending, learner_id, now):
                 del pending.awaited[learner_id]
                 pending.left_out[learner_id] = reason
         # A learner can lose its leases after its checkpoint, and another can receive them before
@@ -180,21 +205,15 @@ class Snapshots:
             if self._has_given_back(learner_id, incarnation):
                 del pending.recorded[learner_id]
                 pending.left_out[learner_id] = "it lost its data leases before the snapshot ended"
-        if pending.awaited:
-            return
-        pending.keeping = True
-        self._state.effects.append(
-            KeepSnapshot(
-                global_step=pending.global_step,
-                recorded=dict(sorted(pending.recorded.items())),
-                left_out=dict(sorted(pending.left_out.items())),
-            )
-        )
+        if not pending.awaited:
+            pending.keeping = True
+            keep = KeepSnapshot(pending.global_step, *pending.sorted_outcomes())
+            self._state.effects.append(keep)
 
     def deadlines(self) -> list[float]:
         """Times at which a learner may have to be left out, seconds."""
         pending = self.pending
-        if pending is None or pending.keeping:
+        if pending is None:
             return []
         learners = (self._state.roster.current(k, v) for k, v in pending.awaited.items())
         silent = [
@@ -208,9 +227,9 @@ class Snapshots:
     def _silence_s(self) -> float:
         return self._state.settings.heartbeat_timeout_s
 
-    def _due_after(self, global_step: int) -> int | None:
+    def _due_after(self, global_step: int) -> float:
         every = self._state.settings.snapshot_every
-        return (global_step // every + 1) * every if every > 0 else None
+        return (global_step // every + 1) * every if every > 0 else math.inf
 
     def _bound_s(self) -> float:
         """Time allowed without progress; based on measurements after the first snapshot."""
@@ -226,40 +245,18 @@ class Snapshots:
         )
         return min(measured, settings.snapshot_timeout_s)
 
-    def _progressed(self, event: ev.SnapshotProgressed, now: float) -> None:
-        pending = self.pending
-        if pending is None or pending.awaited.get(event.learner_id) != event.incarnation:
-            return
-        if pending.is_advance(event.learner_id, event.progress):
-            pending.progress[event.learner_id] = (event.progress, now)
-
-    def _recorded(self, event: ev.SnapshotRecorded, now: float) -> None:
-        pending = self.pending
-        if pending is None or pending.global_step != event.global_step or pending.keeping:
-            return  # The checkpoint comes too late for its snapshot's manifest.
-        if pending.awaited.get(event.learner_id) != event.incarnation:
-            return  # It was left out meanwhile, or has sent its notice again.
-        if event.missing:
-            del pending.awaited[event.learner_id]
-            pending.left_out[event.learner_id] = event.missing
-            return
-        pending.recorded[event.learner_id] = pending.awaited.pop(event.learner_id)
-        self._longest_s = max(self._longest_s or 0.0, now - pending.begun_at)
-
-    def _why_out(self, learner_id: str, incarnation: Incarnation, now: float) -> str | None:
-        learner = self._state.roster.current(learner_id, incarnation)
+    def _why_out(self, pending: PendingSnapshot, learner_id: str, now: float) -> str:
+        learner = self._state.roster.current(learner_id, pending.awaited[learner_id])
         if learner is None:
             return "a later incarnation joined"
-        if learner.state.has_left or learner.state is LearnerState.GONE:
-            return str(learner.state)
         # A broken stream alone is no reason, because the learner writes on and reconnects.
-        if not learner.live and now >= learner.last_seen_at + self._silence_s:
+        is_silent = not learner.live and now >= learner.last_seen_at + self._silence_s
+        if learner.state.has_left or learner.state is LearnerState.GONE or is_silent:
             return str(learner.state)
-        assert self.pending is not None, "asked while one is pending"
-        if now < self.pending.deadline_of(learner_id):
-            return None
-        bound_s = self.pending.deadline - self.pending.begun_at
-        if learner_id in self.pending.progress:
+        if now < pending.deadline_of(learner_id):
+            return ""
+        bound_s = pending.deadline - pending.begun_at
+        if learner_id in pending.progress:
             return f"its checkpoint made no progress for {bound_s:.1f} s"
         return f"no checkpoint within {bound_s:.1f} s"
 
@@ -269,17 +266,3 @@ class Snapshots:
             return False
         learner = self._state.roster.current(learner_id, incarnation)
         return learner is None or learner.lease_lost or learner.state is LearnerState.LEFT
-
-    def _end(self, global_step: int, failure: str) -> None:
-        pending = self.pending
-        if pending is None or pending.global_step != global_step:
-            return
-        self.pending = None
-        self._state.effects.append(
-            EndSnapshot(
-                global_step=global_step,
-                participants=tuple(sorted(pending.recorded)),
-                left_out=dict(sorted(pending.left_out.items())),
-                failure=failure,
-            )
-        )

@@ -7,14 +7,14 @@ from typing import Final
 
 from decoupled_diloco.protocol import TIMEOUTS_BETWEEN_PROBES
 from decoupled_diloco.settings import RunSettings
-from decoupled_diloco.values.counts import MAX_COUNT
+from decoupled_diloco.values.counts import MAX_COUNT, MOST_STEPS
 from decoupled_diloco.values.endings import RunProgress
 from decoupled_diloco.values.versions import Incarnation, Version
 from synchronizer_server.core.account import Account
 from synchronizer_server.core.data.leases import DataLeases
 from synchronizer_server.core.data.records import DataRecord
 from synchronizer_server.core.departures import DEPART_TOGETHER, Departed, sizes_of, table_of
-from synchronizer_server.core.effects import Effect
+from synchronizer_server.core.effects import Effect, LearnerChanged
 from synchronizer_server.core.events import PushKey
 from synchronizer_server.core.length import RunLength
 from synchronizer_server.core.lineage import Lineage
@@ -23,7 +23,7 @@ from synchronizer_server.core.norm_bound import NormScale
 from synchronizer_server.core.pacing import Pace
 from synchronizer_server.core.quarantine import Quarantine
 from synchronizer_server.core.records import AccountRecord, DrainRecord, Extensions
-from synchronizer_server.core.roster import Learner, Roster
+from synchronizer_server.core.roster import Learner, LearnerState, Roster
 from synchronizer_server.core.rounds import Round
 
 _BETWEEN_STAGES_S: Final = 30.0
@@ -205,18 +205,17 @@ class CoreState:
     def let_depart(self) -> None:
         """Lets the learners depart that no round can affect any more, if there are enough."""
         away = [x for x in self.roster.recent() if not x.state.is_present]
-        if len(away) < DEPART_TOGETHER or len(done := self._done(away)) < DEPART_TOGETHER:
+        if len(away) < DEPART_TOGETHER:
             return
-        self.roster.depart(done)
-        if self.data is not None:
-            for learner in done:
-                self.data.free_leases(learner.learner_id)  # Only its reported places are left.
-
-    def _done(self, away: list[Learner]) -> list[Learner]:
         busy = {name for round_ in self.all_rounds for name in (*round_.live, *round_.accepted)}
         busy.update(self.data.holders() if self.data else ())
         idle = (x for x in away if x.learner_id not in busy)
-        return [x for x in idle if self.account.is_settled(x.learner_id)]
+        done = [x for x in idle if self.account.is_settled(x.learner_id)]
+        if len(done) >= DEPART_TOGETHER:
+            self.roster.depart(done)
+            for learner in done:
+                if self.data is not None:
+                    self.data.free_leases(learner.learner_id)  # Only its reported places are left.
 
     @property
     def seeded(self) -> bool:
@@ -295,6 +294,10 @@ class CoreState:
             return False
         return not (self.data.totals.issued and self.account.num_merged)
 
+    def announce(self, learner: Learner, reason: str) -> None:
+        """Emits `LearnerChanged` with a learner's current state."""
+        self.effects.append(LearnerChanged(*learner.identity, str(learner.state), reason))
+
     def round(self, global_step: int) -> Round | None:
         """The round of ``global_step`` if it is in flight."""
         for round_ in self.rounds:
@@ -346,7 +349,7 @@ def new_state(
         num_fragments=num_fragments,
         quorum=settings.quorum,
         roster=roster,
-        account=_account(pace, roster, restored),
+        account=Account(pace, roster),
         lineage=Lineage((), settings.retained_updates),
         pace=pace,
         length=RunLength(settings),
@@ -354,7 +357,6 @@ def new_state(
         quarantine=Quarantine(settings),
         links=SlowLinks(pace, roster),
         now=now,
-        extensions=Extensions() if restored is None else restored.extensions,
     )
     if settings.data_mode == "leases":
         state.data = DataLeases(
@@ -362,65 +364,69 @@ def new_state(
             lease_length=settings.data_lease_length,
             record=None if restored is None else restored.data,
         )
-        for learner_id, own in state.account.items():
-            state.data.restore_marks(learner_id, own.marks)
     if restored is not None:
-        state.claimants = _claimants(restored, settings)
-        state.committed_term = max((version.term for version in restored.versions), default=0)
-        state.claims_until = now + _claims_s(restored, settings)
-        _reopen_seeds(state, restored)
-        state.quorum = restored.quorum
-        state.last_opened = state.committed = restored.global_step
-        state.first_step = restored.global_step + 1
-        state.lineage.start(restored.versions)
-        state.knows_members = restored.ages_s is not None
-        ages_s = restored.ages_s or {}
-        drains = {x.learner_id: x for x in restored.drains}
-        for learner_id, incarnation in sorted(restored.incarnations.items()):
-            state.roster.restore(
-                learner_id,
-                incarnation=incarnation,
-                shard=restored.shards[learner_id],
-                local_step=restored.local_steps.get(learner_id, 0),
-                last_seen_at=now - ages_s.get(learner_id, 0.0),
-                expected=ages_s.get(learner_id, math.inf) < settings.heartbeat_timeout_s,
-                drain=drains.get(learner_id),
-            )
-        state.inherited_tokens = restored.inherited_tokens
-        state.length = RunLength(settings, restored.global_step, state.num_tokens)
+        _restore_learners(state, restored)
+        _restore_run(state, restored)
     return state
 
 
-def _reopen_seeds(state: CoreState, restored: Restored) -> None:
-    """Lets scripts change their shuffle seeds, if no round has been merged since a restore."""
-    went_back = restored.data.went_back
-    if state.data is not None and went_back is not None and state.committed_term < went_back.term:
-        state.data.seeds.reopen()
+def _restore_learners(state: CoreState, restored: Restored) -> None:
+    """Restores the roster, the account and the learners' positions in their leases.
 
-
-def _account(pace: Pace, roster: Roster, restored: Restored | None) -> Account:
-    if restored is None:
-        return Account(pace, roster)
-    went_back = restored.data.went_back
-    account = Account(pace, roster, 0 if went_back is None else went_back.term)
-    for learner_id in sorted(restored.incarnations):
-        account.restore(
+    A drained learner stays drained. Any other is expected if it sent a heartbeat recently, and
+    otherwise disconnected. A local step too large to continue from is reset to 0.
+    """
+    state.knows_members = restored.ages_s is not None
+    ages_s = restored.ages_s or {}
+    drains = {x.learner_id: x for x in restored.drains}
+    for learner_id, incarnation in sorted(restored.incarnations.items()):
+        local_step = restored.local_steps.get(learner_id, 0)
+        is_expected = ages_s.get(learner_id, math.inf) < state.settings.heartbeat_timeout_s
+        learner = Learner(
+            learner_id=learner_id,
+            incarnation=incarnation,
+            shard=restored.shards[learner_id],
+            last_seen_at=state.now - ages_s.get(learner_id, 0.0),
+            state=LearnerState.EXPECTED if is_expected else LearnerState.DISCONNECTED,
+        )
+        learner.local_step = learner.asked_step = local_step if local_step <= MOST_STEPS else 0
+        if (drain := drains.get(learner_id)) is not None:
+            learner.drain = drain.reason
+            learner.state = LearnerState.DRAINED if drain.has_left else learner.state
+        state.roster.add(learner)
+        state.account.restore(
             learner_id,
             restored.accounts.get(learner_id),
             trained=restored.tokens_processed.get(learner_id, 0),
             merged=restored.tokens_merged.get(learner_id, 0),
-            local_step=restored.local_steps.get(learner_id, 0),
+            local_step=local_step,
             global_step=restored.global_step,
         )
-    return account
+        if state.data is not None:
+            state.data.restore_marks(learner_id, state.account.of(learner_id).marks)
 
 
-def _claims_s(restored: Restored, settings: RunSettings) -> float:
-    """The longest claim period, seconds. It allows for process startup after a restore."""
-    went_back = restored.data.went_back
-    is_resumed = went_back is not None and bool(went_back.awaited)
-    rejoin_s = restored.search_s + settings.heartbeat_timeout_s
-    return max(rejoin_s, settings.startup_wait_s if is_resumed else 0.0)
+def _restore_run(state: CoreState, restored: Restored) -> None:
+    """Restores the run's position, and begins the claim period."""
+    settings = state.settings
+    state.quorum = restored.quorum
+    state.extensions = restored.extensions
+    state.last_opened = state.committed = restored.global_step
+    state.first_step = restored.global_step + 1
+    state.lineage.start(restored.versions)
+    state.committed_term = max((version.term for version in restored.versions), default=0)
+    state.inherited_tokens = restored.inherited_tokens
+    state.length = RunLength(settings, restored.global_step, state.num_tokens)
+    claims_s = restored.search_s + settings.heartbeat_timeout_s
+    if (went_back := restored.data.went_back) is not None:
+        state.account.restored_term = went_back.term
+        if went_back.awaited:  # Their processes have yet to start.
+            claims_s = max(claims_s, settings.startup_wait_s)
+        # Scripts may change their shuffle seeds if no round has been merged since the restore.
+        if state.data is not None and state.committed_term < went_back.term:
+            state.data.seeds.reopen()
+    state.claims_until = state.now + claims_s
+    state.claimants = _claimants(restored, settings)
 
 
 def _claimants(restored: Restored, settings: RunSettings) -> set[str] | None:

@@ -1,10 +1,8 @@
 """The weight of a contribution in its round's merge."""
 
 import math
-from functools import lru_cache
 from typing import Final, NamedTuple
 
-from decoupled_diloco.errors import DilocoError, Reason
 from synchronizer_server.core.events import PushOpened
 
 MAX_TOKENS: Final = 2**44
@@ -36,9 +34,8 @@ def weight_of(push: PushOpened, weighting: str) -> float:
     return weight / num_syncs * min(math.sqrt(FRESH_SYNCS / num_syncs), 1.0)
 
 
-@lru_cache(typed=True)  # called twice per push: for its header and on acceptance
 def contribution_weight(num_tokens: int, num_steps: int, weighting: str = "paper") -> float:
-    """Weighs a contribution by its counters.
+    """Weighs a contribution by its counters. Check `why_impossible` first.
 
     Args:
         num_tokens: tokens trained on since the later of last apply and last accepted contribution.
@@ -48,25 +45,22 @@ def contribution_weight(num_tokens: int, num_steps: int, weighting: str = "paper
 
     Returns:
         The weight; 0 where no token was seen. Correctly rounded.
-
-    Raises:
-        DilocoError: ``BAD_COUNTERS`` where a counter is no integer, ``num_steps`` is not in
-            [1, MAX_STEPS] or ``num_tokens`` is not in [0, MAX_TOKENS].
     """
-    if type(num_tokens) is not int or not 0 <= num_tokens <= MAX_TOKENS:
-        raise DilocoError(
-            Reason.BAD_COUNTERS,
-            f"a contribution claims {num_tokens!r} tokens; expected an integer from 0 to "
-            f"{MAX_TOKENS}. The learner's counters are broken: restart it",
-            num_tokens=num_tokens,
-        )
-    if type(num_steps) is not int or not 1 <= num_steps <= MAX_STEPS:
-        raise DilocoError(
-            Reason.BAD_COUNTERS,
-            f"a contribution claims {num_steps!r} inner steps; expected an integer from 1 to "
-            f"{MAX_STEPS}. A learner without a step since the last update answers 'not ready'",
-            num_steps=num_steps,
-        )
     if weighting == "tokens":
         return float(num_tokens)
     return num_tokens * num_tokens / num_steps
+
+
+def why_impossible(num_tokens: int, num_steps: int) -> str:
+    """Returns why no contribution can have these counters; empty if it can be weighed."""
+    if type(num_tokens) is not int or not 0 <= num_tokens <= MAX_TOKENS:
+        return (
+            f"a contribution claims {num_tokens!r} tokens; expected an integer from 0 to "
+            f"{MAX_TOKENS}. The learner's counters are broken: restart it"
+        )
+    if type(num_steps) is not int or not 1 <= num_steps <= MAX_STEPS:
+        return (
+            f"a contribution claims {num_steps!r} inner steps; expected an integer from 1 to "
+            f"{MAX_STEPS}. A learner without a step since the last update answers 'not ready'"
+        )
+    return ""

@@ -392,7 +392,7 @@ class JoinHandler:
 
         def check_leases() -> None:
             check_sources(self._state, (x.source for x in sources))
-            why = engine.core.lease_refusal(
+            why = engine.core.data.why_lost(
                 learner_id, previous, sources, engine.clock(), snapshot=snapshot_from(request)
             )
             if why is not None:

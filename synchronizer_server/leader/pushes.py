@@ -169,7 +169,7 @@ async def _stage(
 async def _push_seed(
     engine: Engine, key: PushKey, header: pb.PushHeader, requests: AsyncIterator[pb.PushRequest]
 ) -> pb.PushResponse:
-    refusal = engine.core.seed_refusal(key.learner_id, key.incarnation, key.fragment)
+    refusal = engine.core.seeding.refusal(key.learner_id, key.incarnation, key.fragment)
     if refusal is not None:
         return _seed_answer(engine, refusal, "this learner was not asked for the initial weights")
     try:
@@ -178,7 +178,7 @@ async def _push_seed(
         if error.reason in (Reason.OUT_OF_MEMORY_BUDGET, Reason.UNAVAILABLE):
             raise
         return _seed_answer(engine, error.reason, error.message)
-    refusal = engine.core.seed_refusal(key.learner_id, key.incarnation, key.fragment)
+    refusal = engine.core.seeding.refusal(key.learner_id, key.incarnation, key.fragment)
     if refusal is not None:
         return _seed_answer(engine, refusal, "another learner is now uploading the initial weights")
     engine.handle(
@@ -214,7 +214,7 @@ async def _receive_seed(
                     await fragments.stage_whole(transfer, payload)
                 else:
                     raise DilocoError(Reason.TRUNCATED, "the stream ended within the seed")
-            if engine.core.seed_refusal(key.learner_id, key.incarnation, key.fragment) is None:
+            if engine.core.seeding.refusal(key.learner_id, key.incarnation, key.fragment) is None:
                 await fragments.store_seed(transfer)
     finally:
         transfer.settle(pb.PushResponse())

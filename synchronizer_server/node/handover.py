@@ -100,7 +100,7 @@ class Offers:
         else:
             self._disk_check = None
             self._has_working_disk = False
-        core.on_replica_changed(offers_to_lead=self._has_working_disk)
+        core.replica.offers_to_lead = self._has_working_disk
         return self._has_working_disk
 
     def _check_disk(self) -> None:

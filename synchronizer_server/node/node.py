@@ -218,7 +218,7 @@ class Node:
             raise engine.failure
         if election is not None and engine.store_lost.is_set():
             # Another synchronizer may have the lost rounds, and will then refill this store.
-            election.leadership.core.on_replica_changed(may_lead=False)
+            election.leadership.core.replica.may_lead = False
             why = "the store of this synchronizer lost the run"
             await election.leadership.give_up(why)
 
@@ -345,14 +345,14 @@ async def _step_down_for(fragments: Fragments, leadership: Leadership) -> None:
     """Gives the term up once a shard is lost and the standby is the faster way to go on."""
     await fragments.must_step_down.wait()
     why = "a shard of this synchronizer is lost"
-    leadership.core.on_replica_changed(shards_problem=why)
+    leadership.core.replica.shards_problem = why
     await shield(leadership.give_up(why))
 
 
 async def _cannot_begin(leadership: Leadership, term: int, error: DilocoError, now: float) -> None:
     """Gives up a term that could not begin, since another synchronizer may have all rounds."""
     is_lost = error.reason is Reason.STORE_LOST
-    leadership.core.on_replica_changed(may_lead=not is_lost)  # until a leader has filled the store
+    leadership.core.replica.may_lead = not is_lost  # until a leader has filled the store
     if not leadership.core.leads(term):
         return  # the term is already over, and this process may have won a later one
     leadership.core.defer_to_peers(f"{error.reason}: {error.message}", now)

@@ -81,13 +81,13 @@ class StandbyCopy:
         await self._follower.load()
         await self._resources.store_runner.submit(self._resources.record_settings)
         core = self._election.leadership.core
-        is_intact = core.replica.is_intact or self._resources.store.syncs_every_round
-        core.on_replica_changed(is_loaded=True, is_intact=is_intact)
+        core.replica.is_loaded = True
+        core.replica.is_intact |= self._resources.store.syncs_every_round
         try:
             await self._follower.serve(self._follow)
         finally:
             # Our term adds rounds that the follower never sees, so its position is outdated.
-            core.on_replica_changed(is_loaded=False)
+            core.replica.is_loaded = False
 
     async def _follow(self) -> None:
         try:
@@ -95,7 +95,7 @@ class StandbyCopy:
                 await self._follow_leader()
         finally:
             await self._stop()
-            self._election.leadership.core.on_replica_changed(leader_seen_at=None)
+            self._election.leadership.core.replica.leader_seen_at = None
 
     async def _follow_leader(self) -> None:
         leadership = self._election.leadership
@@ -154,7 +154,7 @@ class StandbyCopy:
     def on_term_served(self) -> None:
         """Records that this store defines the run from now on."""
         self.was_in_sync = True
-        self._election.leadership.core.on_replica_changed(is_intact=True)
+        self._election.leadership.core.replica.is_intact = True
 
     def hand_over(self) -> Loaded | None:
         """Returns the state from which a term begins; see `Follower.hand_over`."""
@@ -185,7 +185,7 @@ class StandbyCopy:
         return ShardedStandbyFragments(shards, self._run, self._set_shards_problem)
 
     def _set_shards_problem(self, problem: str) -> None:
-        self._election.leadership.core.on_replica_changed(shards_problem=problem)
+        self._election.leadership.core.replica.shards_problem = problem
 
     def _changed(self) -> None:
         follower = self._follower
@@ -196,14 +196,11 @@ class StandbyCopy:
             self._changes.log("replication", "in sync" if follower.in_sync else "catching up")
         persisted = follower.persisted
         self.offers.relief.on_stored(self.position[1])
-        core.on_replica_changed(
-            begun_term=max(core.replica.begun_term, follower.highest_term),
-            position=persisted or core.replica.position,
-            may_lead=persisted is not None or core.replica.may_lead,
-            leader_seen_at=self._last_seen_at if follower.streaming else None,
-        )
-        if follower.has_caught_up:
-            core.on_replica_changed(is_intact=True)
+        core.replica.begun_term = max(core.replica.begun_term, follower.highest_term)
+        core.replica.position = persisted or core.replica.position
+        core.replica.may_lead = persisted is not None or core.replica.may_lead
+        core.replica.leader_seen_at = self._last_seen_at if follower.streaming else None
+        core.replica.is_intact |= follower.has_caught_up
 
     @property
     def position(self) -> tuple[int, int]:

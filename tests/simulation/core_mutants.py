@@ -82,7 +82,7 @@ MUTANTS = (
     Mutant("spans_alone_start_a_round", "scheduler",
            "any(x.fresh or x.rest for x in candidates)",
            "True"),
-    Mutant("a_failed_step_serves_on", "scheduler", "learner.span.end()", "pass"),
+    Mutant("a_failed_step_serves_on", "scheduler", "self.state.roster[learner_id].span.end()", "pass"),
     Mutant("timing_alone_gives_a_span", "spans", " or num_missed < _LAPS_BEHIND", ""),
     Mutant("one_pause_gives_a_span", "spans", "[-2] if len(recent) > 1", "[-1] if recent"),
     Mutant("a_span_precedes_its_copies", "spans", "min(span.planned, planned)", "planned"),
@@ -96,7 +96,7 @@ MUTANTS = (
            "                round_.move(RoundInput.IN_TURN)\n"
            "                round_.persisted_as = round_.summary(0.0)\n"
            "                state.effects.append("
-           "PublishRound(summary=round_.persisted_as, sync_s=0.0))\n"),
+           "fx.PublishRound(summary=round_.persisted_as, sync_s=0.0))\n"),
     Mutant("already_merged_is_not_checked", "pushes",
            "        if lineage.contributed_since(key.fragment, key.learner_id, event.base):",
            "        if False:"),
@@ -136,12 +136,12 @@ MUTANTS = (
     Mutant("a_late_answer_replaces_the_first", "pushes",
            "        if event.key in self._answers:\n            return\n", ""),
     Mutant("a_lost_seeder_is_waited_for", "seeding",
-           "        state.seeder = None\n        state.seeded_fragments.clear()\n\n",
-           "        state.seeded_fragments.clear()\n\n"),
+           "            state.seeder = None\n            state.seeded_fragments.clear()\n",
+           "            state.seeded_fragments.clear()\n"),
     Mutant("silence_by_subtraction", "roster",
            "if now >= x.last_seen_at + timeout_s]", "if now - x.last_seen_at > timeout_s]"),
     Mutant("a_failed_persist_is_not_retried", "scheduler",
-           "        round_.retry_at = now + event.retry_after_s\n",
+           "        round_.retry_at = retry_at\n",
            "        round_.retry_at = 1e9\n"),
     Mutant("the_longest_outer_gradient_sets_the_scale", "norm_bound",
            "statistics.median_high([statistics.median(x)", "max([statistics.median(x)"),
@@ -219,9 +219,9 @@ MUTANTS = (
            "        if False:\n"),
     Mutant("failed_promotion_is_retried_at_once", "election",
            "        if now < self._defer_until:\n"
-           "            self.why_waiting = f\"the forced",
+           "            why = f\"the forced",
            "        if False:\n"
-           "            self.why_waiting = f\"the forced"),
+           "            why = f\"the forced"),
     Mutant("lease_is_requested_while_promoting", "election",
            "            return [] if self.promotion.wanted else None\n",
            "            return None\n"),

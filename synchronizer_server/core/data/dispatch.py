@@ -21,19 +21,12 @@ import math
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
-from decoupled_diloco.values.counts import MAX_COUNT
 from decoupled_diloco.values.data_sources import UNNAMED, DataSource
 from decoupled_diloco.values.versions import Incarnation
+from synchronizer_server.core import events as ev
 from synchronizer_server.core.data.leases import DataLeases
 from synchronizer_server.core.data.records import LeaseWish, SourceClaims
 from synchronizer_server.core.effects import GrantData
-from synchronizer_server.core.events import (
-    DataFailed,
-    DataRequested,
-    DataReturned,
-    LearnerJoined,
-    StepReported,
-)
 from synchronizer_server.core.roster import Learner, LearnerState
 from synchronizer_server.core.state import CoreState
 
@@ -51,38 +44,47 @@ class DataDispatcher:
     """The absent learners whose samples are all that others have left of an epoch."""
     _reconnects_until: float = 0.0
 
-    def note_needs(self, event: DataRequested, now: float) -> None:
+    @property
+    def _leases(self) -> DataLeases:
+        assert self.state.data is not None, "the run has fixed shards"
+        return self.state.data
+
+    def note_needs(self, event: ev.DataRequested) -> None:
         """Finds the absent learners whose leases should expire before a request is served."""
-        leases = self.state.data
-        assert leases is not None, "only leased data expires"
-        self._allow_reconnects(now)  # A request may overtake its sender's new stream.
+        self._allow_reconnects()  # A request may overtake its sender's new stream.
         for learner in self._away():
-            wanted = ((leases.sources.get(wish.source.name), wish) for wish in event.wishes)
+            wanted = ((self._leases.sources.get(wish.source.name), wish) for wish in event.wishes)
             is_needed = any(x and x.is_withheld_by(learner.learner_id, wish) for x, wish in wanted)
             if is_needed and learner.learner_id != event.learner_id:
                 self._needed.add(learner.learner_id)
 
-    def take(self, event: DataRequested | DataReturned | DataFailed, now: float) -> None:
-        """Handles a learner's request for leases, its return of leases, or a failure on samples."""
+    def _sender_of(self, event: ev.LearnerEvent) -> Learner | None:
+        """Returns None with fixed shards, or if a later incarnation has taken over the leases."""
         learner = self.state.roster.current(event.learner_id, event.incarnation)
-        leases = self.state.data
-        if leases is None or learner is None:
-            return  # A later incarnation has joined, and has claimed or freed this one's leases.
-        if isinstance(event, DataFailed):
-            leases.failed(
-                event.learner_id, event.incarnation, event.ranges, event.num_steps, event.source
-            )
-            return
-        learner.last_seen_at = now
-        if isinstance(event, DataReturned):
-            leases.take_back(event.learner_id, event.incarnation, event.sources)
-            return
-        for wish in event.wishes:
-            self._record_source(leases, wish)
-            self._grant(leases, event, wish)
+        return None if self.state.data is None else learner
 
-    def _record_source(self, leases: DataLeases, wish: LeaseWish) -> None:
+    def on_requested(self, event: ev.DataRequested) -> None:
+        """Answers each wish of a request."""
+        if (learner := self._sender_of(event)) is not None:
+            learner.last_seen_at = self.state.now
+            for wish in event.wishes:
+                self._record_source(wish)
+                self._grant(learner, event.request_id, wish)
+
+    def on_returned(self, event: ev.DataReturned) -> None:
+        """Frees the ends of leases that a learner no longer wants."""
+        if (learner := self._sender_of(event)) is not None:
+            learner.last_seen_at = self.state.now
+            self._leases.take_back(*learner.identity, event.sources)
+
+    def on_failed(self, event: ev.DataFailed) -> None:
+        """Records that a learner's script raised on some samples."""
+        if (learner := self._sender_of(event)) is not None:
+            self._leases.failed(*learner.identity, event.ranges, event.num_steps, event.source)
+
+    def _record_source(self, wish: LeaseWish) -> None:
         """Records what a script declares about a source, as far as the run leaves that open."""
+        leases = self._leases
         source = wish.source
         leases.seeds.before_wish(wish)
         if self._replaces_unnamed(leases, source) and not source.given_name:
@@ -97,25 +99,21 @@ class DataDispatcher:
         is_other = source.name == UNNAMED and source.length not in leases.unnamed.source.lengths
         return is_other and self.state.is_data_length_open
 
-    def _grant(self, leases: DataLeases, event: DataRequested, wish: LeaseWish) -> None:
-        learner_id = event.learner_id
-        incarnation = event.incarnation
+    def _grant(self, learner: Learner, request_id: str, wish: LeaseWish) -> None:
+        leases = self._leases
         name = wish.source.name
         lease = None
         # Another learner may have declared another length first. This one then gets no lease, and
         # finds the run's length in the answer.
         if wish.source.length in (0, leases.sources[name].source.length):
-            within = range(wish.first, wish.stop or MAX_COUNT)
             lease = leases.grant(
-                learner_id, incarnation, event.request_id, name, wish.num_samples, within=within
+                *learner.identity, request_id, name, wish.num_samples, within=wish.positions
             )
-        if lease is None and leases.is_full(learner_id, incarnation, name):
-            self._full[learner_id] = incarnation
-        self.state.effects.append(
-            GrantData(learner_id=learner_id, incarnation=incarnation, lease=lease)
-        )
+        if lease is None and leases.is_full(*learner.identity, name):
+            self._full[learner.learner_id] = learner.incarnation
+        self.state.effects.append(GrantData(*learner.identity, lease))
 
-    def on_joined(self, event: LearnerJoined, now: float) -> None:
+    def on_joined(self, event: ev.LearnerJoined) -> None:
         """Gives a new incarnation the leases it claims, and reclaims the learner's others."""
         leases = self.state.data
         if leases is None:
@@ -126,33 +124,33 @@ class DataDispatcher:
             if fits and self._replaces_unnamed(leases, claimed.source):
                 leases.begin_anew(claimed.source)
         leases.joined(event.learner_id, event.incarnation, event.previous, event.sources)
-        self._stop_awaiting(event.learner_id, now)
+        self._stop_awaiting(event.learner_id)
 
-    def on_left(self, learner: Learner, now: float) -> None:
+    def on_left(self, learner: Learner) -> None:
         """Reclaims the unmerged data of a learner that has left or was retired."""
         if self.state.data is not None:
             self.give_back(learner)
-            self._stop_awaiting(learner.learner_id, now)
+            self._stop_awaiting(learner.learner_id)
 
-    def _stop_awaiting(self, learner_id: str, now: float) -> None:
+    def _stop_awaiting(self, learner_id: str) -> None:
         """Ends the claim period early once no possible claimant is missing."""
         state = self.state
         if state.claimants is not None:
             state.claimants.discard(learner_id)
             if not state.claimants:
-                state.claims_until = min(state.claims_until, now)
+                state.claims_until = min(state.claims_until, state.now)
 
-    def on_stream_opening(self, learner_id: str, now: float) -> None:
+    def on_stream_opening(self, learner_id: str) -> None:
         """Records that a learner is back, and keeps its leases."""
         self._needed.discard(learner_id)
-        self._allow_reconnects(now)
+        self._allow_reconnects()
 
-    def _allow_reconnects(self, now: float) -> None:
+    def _allow_reconnects(self) -> None:
         """Allows the other learners time to reconnect too, if none was live until now."""
         if not self.state.roster.live():
-            self._reconnects_until = now + self.state.settings.heartbeat_timeout_s
+            self._reconnects_until = self.state.now + self.state.settings.heartbeat_timeout_s
 
-    def on_reported(self, event: StepReported) -> None:
+    def on_reported(self, event: ev.StepReported) -> None:
         """Records a learner's position in its data."""
         if self.state.data is not None:
             self.state.data.reported(
@@ -166,8 +164,7 @@ class DataDispatcher:
 
     def give_back(self, learner: Learner) -> None:
         """Reclaims the unmerged data of a learner that left or timed out."""
-        leases = self.state.data
-        if leases is not None and leases.give_back(learner.learner_id, learner.incarnation):
+        if self._leases.give_back(*learner.identity):
             learner.lease_lost = True
 
     def expired(self, now: float) -> list[tuple[Learner, str]]:
@@ -175,9 +172,8 @@ class DataDispatcher:
 
         These have been away for too long or hold the maximum number of unmerged leases.
         """
-        assert self.state.data is not None, "only leased data expires"
         if now >= self.state.claims_until:
-            self.state.data.returning.over()
+            self._leases.stop_awaiting()
         found = [(away, "silent") for away in self._away() if now >= self._expiry_of(away, now)]
         for learner_id, incarnation in self._full.items():
             if (learner := self.state.roster.current(learner_id, incarnation)) is not None:
@@ -185,22 +181,15 @@ class DataDispatcher:
         self._full.clear()
         return found
 
-    def claims_end(self, now: float) -> float | None:
-        """When the claim period ends, seconds; None if it has ended."""
+    def deadlines(self, now: float) -> list[float]:
+        """When each absent learner's leases expire, and when the claim period ends, seconds."""
         until = self.state.claims_until
-        return until if self.state.data is not None and now < until < math.inf else None
-
-    def expires_at(self, now: float) -> float | None:
-        """When the next absent learner's leases expire, seconds; None if there are none."""
-        if self.state.data is None:
-            return None
-        times = [self._expiry_of(away, now) for away in self._away()]
-        return min((at for at in times if at < math.inf), default=None)
+        expiries = [self._expiry_of(learner, now) for learner in self._away()]
+        return [*expiries, until if now < until else math.inf]
 
     def _away(self) -> Iterator[Learner]:
         """Yields the learners that hold leases and have no open report stream."""
-        leases = self.state.data
-        assert leases is not None, "only leased data expires"
+        leases = self._leases
         for learner_id in leases.learner_ids:
             learner = self.state.roster.find(learner_id)
             if learner is not None and learner.state not in _HERE and leases.has_leases(learner_id):
@@ -228,7 +217,7 @@ class DataDispatcher:
         claims: tuple[SourceClaims, ...],
         now: float,
         *,
-        snapshot: str,
+        snapshot: str = "",
     ) -> str | None:
         """Returns why a rejoining process has lost the leases it claims, or None."""
         if self.state.data is None:

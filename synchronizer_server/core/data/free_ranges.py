@@ -44,8 +44,7 @@ class FreeRanges:
     def iterate(self, withheld: Sequence[DataRange] = ()) -> Iterator[DataRange]:
         """Yields the returned ranges without ``withheld``, which is sorted, and `fresh_range`."""
         for returned in self._returned:
-            begin, end = overlapping(withheld, returned)
-            yield from returned.without(withheld[begin:end])
+            yield from returned.without(withheld[overlapping(withheld, returned)])
         yield self.fresh_range
 
     def _go_to(self, epoch: int, position: int) -> None:
@@ -54,23 +53,18 @@ class FreeRanges:
 
     def give(self, given: DataRange) -> None:
         """Takes a range back. No part of it may be leased or already free."""
-        at = bisect_right(self._returned, given)
-        first = at
-        last = at
-        start = given.start
-        stop = given.stop
-        if at > 0 and _touch(self._returned[at - 1], given):
-            first = at - 1
-            start = self._returned[at - 1].start
-        if at < len(self._returned) and _touch(given, self._returned[at]):
-            last = at + 1
-            stop = self._returned[at].stop
-        self._returned[first:last] = [DataRange(given.epoch, start, stop)]
+        returned = self._returned
+        at = bisect_right(returned, given)
+        if at < len(returned) and _touch(given, returned[at]):
+            given = DataRange(given.epoch, given.start, returned.pop(at).stop)
+        if at > 0 and _touch(returned[at - 1], given):
+            returned[at - 1] = DataRange(given.epoch, returned[at - 1].start, given.stop)
+        else:
+            returned.insert(at, given)
 
     def common(self, wanted: DataRange) -> list[DataRange]:
         """Returns the free parts of a range, in order. All fresh data counts as free."""
-        first, last = overlapping(self._returned, wanted)
-        parts = [x for found in self._returned[first:last] if (x := wanted.common(found))]
+        parts = parts_within(self._returned, wanted)
         if wanted.epoch == self._epoch:
             start = max(wanted.start, self._position)
             fresh = DataRange(wanted.epoch, start, wanted.stop)
@@ -87,13 +81,7 @@ class FreeRanges:
 
     def carve(self, wanted: DataRange) -> None:
         """Removes a free range. Any fresh data before it becomes a returned range."""
-        first, last = overlapping(self._returned, wanted)
-        kept: list[DataRange] = []
-        for found in self._returned[first:last]:
-            left = DataRange(found.epoch, found.start, max(wanted.start, found.start))
-            right = DataRange(found.epoch, min(wanted.stop, found.stop), found.stop)
-            kept += [x for x in (left, right) if x.num_samples > 0]
-        self._returned[first:last] = kept
+        cut_out(self._returned, wanted)
         while self._epoch < wanted.epoch:
             self._skip_to(self._length)
         if wanted.epoch == self._epoch and wanted.stop > self._position:
@@ -106,8 +94,8 @@ class FreeRanges:
         self._go_to(self._epoch, position)
 
 
-def overlapping(ranges: Sequence[DataRange], wanted: DataRange) -> tuple[int, int]:
-    """Returns the slice bounds of the ranges that overlap ``wanted``.
+def overlapping(ranges: Sequence[DataRange], wanted: DataRange) -> slice:
+    """Returns the slice of the ranges that overlap ``wanted``.
 
     It uses binary search, because a rejoining learner may claim a thousand ranges among thousands.
 
@@ -119,7 +107,18 @@ def overlapping(ranges: Sequence[DataRange], wanted: DataRange) -> tuple[int, in
     last = first
     while last < len(ranges) and ranges[last].common(wanted) is not None:
         last += 1
-    return first, last
+    return slice(first, last)
+
+
+def parts_within(ranges: Sequence[DataRange], wanted: DataRange) -> list[DataRange]:
+    """Returns the parts of sorted and disjoint ranges that lie within ``wanted``."""
+    return [x for found in ranges[overlapping(ranges, wanted)] if (x := wanted.common(found))]
+
+
+def cut_out(ranges: list[DataRange], unwanted: DataRange) -> None:
+    """Removes some positions from sorted and disjoint ranges."""
+    touched = overlapping(ranges, unwanted)
+    ranges[touched] = [rest for found in ranges[touched] for rest in found.without([unwanted])]
 
 
 def _touch(before: DataRange, after: DataRange) -> bool:

@@ -122,66 +122,6 @@ class Seeds:
         self._open.discard(name)
 
 
-class Returning:
-    """Tracks the learners of a restored snapshot until each has rejoined.
-
-    A restore abandons all later history. A process that kept running past the cut has trained on
-    samples that are now leased again, so it must not claim them.
-
-    Args:
-        went_back: the most recent restore; None if there was none.
-    """
-
-    def __init__(self, went_back: WentBack | None) -> None:
-        self._went_back = went_back
-        self._awaited = dict(went_back.awaited) if went_back is not None else {}
-
-    @property
-    def awaited(self) -> tuple[str, ...]:
-        """Ids of the snapshot's learners that have not rejoined yet."""
-        return tuple(self._awaited)
-
-    @property
-    def record(self) -> WentBack | None:
-        """The current state, for a round record."""
-        if self._went_back is None:
-            return None
-        before = self._went_back
-        return WentBack(snapshot=before.snapshot, term=before.term, awaited=dict(self._awaited))
-
-    def begin(self, snapshot: str, term: int, participants: Mapping[str, Incarnation]) -> None:
-        """Starts awaiting the learners of a restored snapshot."""
-        self._awaited = dict(participants)
-        self._went_back = WentBack(snapshot=snapshot, term=term, awaited={})
-
-    def settled(self, learner_id: str) -> None:
-        """Stops awaiting a learner that has rejoined or lost its leases."""
-        self._awaited.pop(learner_id, None)
-
-    def over(self) -> None:
-        """Stops awaiting all learners, at the end of the claim period."""
-        self._awaited.clear()
-
-    def why_not(self, learner_id: str, previous: Incarnation, snapshot: str) -> str | None:
-        """Returns why a restore prevents a process from keeping its leases, or None.
-
-        Args:
-            learner_id: its id.
-            previous: the incarnation in which it held them.
-            snapshot: the snapshot that it resumes from; empty for none.
-        """
-        went_back = self._went_back
-        if not snapshot:
-            if went_back is None or previous.term >= went_back.term:
-                return None
-            return f"the run was restored to snapshot {went_back.snapshot}"
-        if went_back is None or went_back.snapshot != snapshot:
-            return f"the run was not restored to snapshot {snapshot}"
-        if self._awaited.get(learner_id) != previous:
-            return f"its checkpoint of snapshot {snapshot} is too late or was already used"
-        return None
-
-
 class DataLeases:
     """All data leases of a run.
 
@@ -193,7 +133,7 @@ class DataLeases:
 
     Attributes:
         lost: see `DataRecord`.
-        returning: learners expected to resume from a restored snapshot.
+        went_back: the most recent restore, with the learners that are expected to resume from it.
         seeds: decides which shuffle seed each source has.
         sources: by name, with the unnamed one first.
     """
@@ -202,7 +142,7 @@ class DataLeases:
         record = record or DataRecord()
         self._lease_length = lease_length
         self.lost: dict[str, Incarnation] = dict(record.lost)
-        self.returning = Returning(record.went_back)
+        self.went_back = record.went_back
         self.seeds = Seeds(record.seeds_agree)
         unnamed, *named = record.sources
         if length != record.length and not unnamed.num_issued:
@@ -244,7 +184,9 @@ class DataLeases:
         if source.name not in self.sources:
             self.begin_anew(source)
         known = self.sources[source.name]
-        known.record_seed(self.seeds.choose(known.source, source))
+        if (seed := self.seeds.choose(known.source, source)) != known.source.seed:
+            # The positions of bad records then hold other samples.
+            known.amend(replace(known.source, seed=seed, set_aside=()))
         if source.length != known.source.length:
             return
         if source.fingerprint and not known.source.fingerprint:
@@ -371,7 +313,7 @@ class DataLeases:
                     self._settle_named(learner_id, places.named, self.sources, is_merged=False)
         for name in sorted(self._suspected):
             listed += self._catch_up_source(name).set_aside()
-            if not self.sources[name].has_suspects:
+            if not self.sources[name].suspects.ranges:
                 self._suspected.remove(name)
         return tuple(listed)
 
@@ -410,7 +352,32 @@ class DataLeases:
         for learner_id, marks in list(self._marks.items()):
             if participants.get(learner_id) != marks.incarnation:
                 self.free_leases(learner_id)
-        self.returning.begin(snapshot, term, participants)
+        self.went_back = WentBack(snapshot=snapshot, term=term, awaited=dict(participants))
+
+    def stop_awaiting(self, learner_id: str | None = None) -> None:
+        """Stops awaiting a restored learner that has rejoined or lost its leases, or all."""
+        if self.went_back is not None and (awaited := self.went_back.awaited):
+            others = {name: x for name, x in awaited.items() if learner_id not in (None, name)}
+            self.went_back = replace(self.went_back, awaited=others)
+
+    def _why_restore_forbids(
+        self, learner_id: str, previous: Incarnation, snapshot: str
+    ) -> str | None:
+        """Returns why a restore prevents a process from keeping its leases, or None.
+
+        A restore abandons all later history. A process that kept running past the cut has trained
+        on samples that are now leased again, so it must not claim them.
+        """
+        went_back = self.went_back
+        if not snapshot:
+            if went_back is None or previous.term >= went_back.term:
+                return None
+            return f"the run was restored to snapshot {went_back.snapshot}"
+        if went_back is None or went_back.snapshot != snapshot:
+            return f"the run was not restored to snapshot {snapshot}"
+        if went_back.awaited.get(learner_id) != previous:
+            return f"its checkpoint of snapshot {snapshot} is too late or was already used"
+        return None
 
     # -- losing and reclaiming leases --------------------------------------------------------------
 
@@ -446,7 +413,7 @@ class DataLeases:
         if self._marks_of(learner_id, incarnation) is None or not self.has_leases(learner_id):
             return 0
         self.lost[learner_id] = incarnation
-        self.returning.settled(learner_id)
+        self.stop_awaiting(learner_id)
         return self.free_leases(learner_id)
 
     def free_leases(self, learner_id: str) -> int:
@@ -484,7 +451,7 @@ class DataLeases:
         is_older = previous is not None and current is not None and previous < current
         if previous is None or (is_older and not snapshot):
             return "another process has taken over this learner id"
-        why = self.returning.why_not(learner_id, previous, snapshot)
+        why = self._why_restore_forbids(learner_id, previous, snapshot)
         if why is not None:
             return why
         # It was cut off, and has trained on while its samples were leased to other learners.
@@ -526,7 +493,7 @@ class DataLeases:
             The number of samples reclaimed.
         """
         self.lost.pop(learner_id, None)
-        self.returning.settled(learner_id)
+        self.stop_awaiting(learner_id)
         if not claims:
             return self.free_leases(learner_id)
         for claimed in claims:  # Its leader may have died before it recorded these.
@@ -581,7 +548,7 @@ class DataLeases:
             merged_to=dict(self._merged_to),
             seeds_agree=dict(self.seeds.agree),
             lost=lost,
-            went_back=self.returning.record,
+            went_back=self.went_back,
         )
 
     @property

@@ -15,6 +15,7 @@ from weakref import WeakValueDictionary
 import msgspec
 
 from decoupled_diloco.values.canonical import canonical_json
+from decoupled_diloco.values.counts import MAX_COUNT
 from decoupled_diloco.values.data_sources import UNNAMED, DataSource
 from decoupled_diloco.values.packed_places import PackedPlaces
 from decoupled_diloco.values.versions import Incarnation
@@ -113,6 +114,11 @@ class LeaseWish:
     script_seed: str = ""
     first: int = 0
     stop: int = 0
+
+    @property
+    def positions(self) -> range:
+        """The positions that the learner can take."""
+        return range(self.first, self.stop or MAX_COUNT)
 
 
 @dataclass(frozen=True)

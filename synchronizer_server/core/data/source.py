@@ -28,7 +28,7 @@ from decoupled_diloco.values.growth import LastGrowth
 from decoupled_diloco.values.packed_places import PackedPlaces
 from decoupled_diloco.values.shuffle_windows import find_window
 from decoupled_diloco.values.versions import Incarnation
-from synchronizer_server.core.data.free_ranges import FreeRanges, overlapping
+from synchronizer_server.core.data.free_ranges import FreeRanges, cut_out, parts_within
 from synchronizer_server.core.data.holders import Holder
 from synchronizer_server.core.data.marks import Places
 from synchronizer_server.core.data.records import (
@@ -60,6 +60,8 @@ class SourceLeases:
     Attributes:
         source: as the run has recorded it.
         holders: by learner id.
+        free: the samples that are neither on lease nor merged.
+        suspects: the samples on which scripts have failed, and that are not merged yet.
         num_merged_twice: samples of a named source that this leader has merged again, which is a
             fault. For the unnamed source, the report finds such samples from the journal's ranges.
     """
@@ -68,12 +70,12 @@ class SourceLeases:
         self.source = record.source
         self._record: SourceRecord | None = None  # None whenever the state has changed
         self._epoch_length = record.source.epoch_length
-        self._free = _free_ranges(record, record.returned)
+        self.free = _free_ranges(record, record.returned)
         self._next_lease_id = record.next_lease_id
         self._num_merged = record.num_merged
         self._num_returned = record.num_returned
         self._trained = list(record.trained)
-        self._suspects = Suspects()
+        self.suspects = Suspects()
         self.holders: dict[str, Holder] = {}
         for lease in sorted(record.leases, key=lambda x: x.lease_id):
             holder = Holder(learner_id=lease.learner_id, incarnation=lease.incarnation)
@@ -90,11 +92,6 @@ class SourceLeases:
         return cls(SourceRecord(source=recorded))
 
     # -- handing out -----------------------------------------------------------------------------
-
-    def record_seed(self, seed: str) -> None:
-        """Sets the seed by which all learners shuffle it."""
-        if seed != self.source.seed:  # The positions of bad records then hold other samples.
-            self.amend(replace(self.source, seed=seed, set_aside=()))
 
     def amend(self, source: DataSource) -> None:
         """Replaces what the run has recorded of the source, and keeps its account."""
@@ -115,7 +112,7 @@ class SourceLeases:
     def _find_end_of_use(self) -> int:
         """Returns the first position from which all later positions are free."""
         position = self._num_issued
-        for free in map(self._count_through_epochs, reversed(self._free.returned)):
+        for free in map(self._count_through_epochs, reversed(self.free.returned)):
             if free.stop < position:
                 break
             position = free.start
@@ -149,7 +146,7 @@ class SourceLeases:
         """Leases at most ``length`` samples ``within`` some positions; None if none is free."""
         if (where := self._choose_range(holder, length, within, is_fresh=is_fresh)) is None:
             return None
-        self._free.carve(where)
+        self.free.carve(where)
         lease = DataLease(lease_id=self._next_lease_id, where=where)
         self._open(holder, lease)
         return lease
@@ -161,19 +158,19 @@ class SourceLeases:
 
         With ``is_fresh``, it prefers positions that were never leased.
         """
-        suspects = self._suspects
-        if is_fresh and (fresh := next(self._clip([self._free.fresh_range], within), None)):
+        suspects = self.suspects
+        if is_fresh and (fresh := next(self._clip([self.free.fresh_range], within), None)):
             return fresh.head(length)
         holder.num_good_leases += holder.has_merged
         holder.has_merged = False
-        due = (x for bad in suspects.due(holder.num_good_leases) for x in self._free.common(bad))
+        due = (x for bad in suspects.due(holder.num_good_leases) for x in self.free.common(bad))
         if trial := next(self._clip(due, within), None):
             holder.num_good_leases = 0
             return trial.head(length)
-        free = self._clip(self._free.iterate(suspects.ranges), within)
+        free = self._clip(self.free.iterate(suspects.ranges), within)
         if (first := next(free, None)) is None:
             # At the end of a pass, the suspects cannot wait for further good leases.
-            first = next(self._clip(self._free.iterate(), within), None)
+            first = next(self._clip(self.free.iterate(), within), None)
             return first and first.head(length)
         if self.source.block_size:
             return choose_lease(self.source, [first, *free], holder, self.holders.values(), length)
@@ -199,8 +196,7 @@ class SourceLeases:
         """
         if not self.has_leases(learner_id):
             return False
-        within = range(wish.first, wish.stop or MAX_COUNT)
-        free = next(self._clip(self._free.iterate(), within), None)
+        free = next(self._clip(self.free.iterate(), wish.positions), None)
         if free is None or self.source.is_endless:
             return True
         held = self.holders[learner_id].leases.values()
@@ -208,9 +204,7 @@ class SourceLeases:
         return first < self._find_epoch(free.epoch, free.head(wish.num_samples or 1).stop - 1)
 
     def _find_epoch(self, epoch: int, position: int) -> int:
-        if self.source.leases_end_with_epoch:
-            return epoch
-        return self.source.find_epoch(position + 1)[0]
+        return epoch if self.source.leases_end_with_epoch else _epoch_at(self.source, position)
 
     def holder_for(self, learner_id: str, incarnation: Incarnation) -> Holder:
         """Returns the holder of an incarnation, which it adds if necessary."""
@@ -232,9 +226,8 @@ class SourceLeases:
             return
         held = sorted(x.rest for x in holder.leases.values())
         for given in ranges:
-            first, last = overlapping(held, given)
-            for failed in filter(None, map(given.common, held[first:last])):
-                self._suspects.add_failure(failed, num_steps)
+            for failed in parts_within(held, given):
+                self.suspects.add_failure(failed, num_steps)
 
     def settle(self, learner_id: str, place: Sequence[int], *, is_merged: bool) -> list[DataRange]:
         """Merges or frees a learner's samples before a place. Returns the merged ranges."""
@@ -253,9 +246,7 @@ class SourceLeases:
 
     def set_aside(self) -> list[SetAside]:
         """Gives up the free samples on which scripts keep failing, and returns them."""
-        if not self._suspects.ranges:
-            return []
-        bad = [x for suspect in self._suspects.bad for x in self._free.common(suspect)]
+        bad = [x for suspect in self.suspects.bad for x in self.free.common(suspect)]
         self.skip(bad)
         if bad and self.source.length:  # Learners leave these samples out of later epochs.
             added = ((x.start, x.stop) for x in map(self._count_through_epochs, bad))
@@ -276,8 +267,8 @@ class SourceLeases:
     def skip(self, ranges: Iterable[DataRange]) -> None:
         """Counts the free parts of some ranges as merged, so that their epoch leaves them out."""
         for skipped in ranges:
-            for free in self._free.common(skipped):
-                self._free.carve(free)
+            for free in self.free.common(skipped):
+                self.free.carve(free)
                 self._count_as_merged([free])
 
     def _count_as_merged(self, ranges: Iterable[DataRange]) -> None:
@@ -288,12 +279,10 @@ class SourceLeases:
                 num_new = sum(x.num_samples for x in self._unmerged.common(done))
                 self.num_merged_twice += done.num_samples - num_new
                 self._unmerged.carve(done)
-            if self._suspects.ranges:
-                self._suspects.clear(done)
+            if self.suspects.ranges:
+                self.suspects.clear(done)
             if self._trained:
-                first, last = overlapping(self._trained, done)
-                touched = self._trained[first:last]
-                self._trained[first:last] = [rest for x in touched for rest in x.without([done])]
+                cut_out(self._trained, done)
 
     # -- losing and reclaiming leases --------------------------------------------------------------
 
@@ -312,8 +301,7 @@ class SourceLeases:
 
     def _free_trained(self, ranges: Sequence[DataRange]) -> int:
         for trained in ranges:
-            first, last = overlapping(self._trained, trained)
-            for new in trained.without(self._trained[first:last]):
+            for new in trained.without(parts_within(self._trained, trained)):
                 insort(self._trained, new)
         del self._trained[:-_MAX_TRAINED_RANGES]
         return self._set_free(ranges)
@@ -324,7 +312,7 @@ class SourceLeases:
     def _set_free(self, ranges: Iterable[DataRange]) -> int:
         num_samples = 0
         for returned in ranges:
-            self._free.give(returned)
+            self.free.give(returned)
             num_samples += returned.num_samples
         self._num_returned += num_samples
         self._record = None
@@ -345,7 +333,12 @@ class SourceLeases:
         """
         own = self.holders.get(learner_id)
         own_leases = own.leases if own is not None and own.incarnation <= previous else {}
-        others = self._rests_of_others(learner_id, previous)
+        others = sorted(
+            x.rest
+            for name, holder in self.holders.items()
+            if name != learner_id or holder.incarnation > previous
+            for x in holder.leases.values()
+        )
         for claim in claims if has_missed else _unsettled(claims, own_leases):
             known = own_leases.get(claim.lease_id)
             if known is None:
@@ -356,15 +349,6 @@ class SourceLeases:
                 return f"lease {claim.lease_id} covers a different range"
         return None
 
-    def _rests_of_others(self, learner_id: str, previous: Incarnation) -> list[DataRange]:
-        """The unmerged ranges that others hold, in order."""
-        return sorted(
-            x.rest
-            for name, holder in self.holders.items()
-            if name != learner_id or holder.incarnation > previous
-            for x in holder.leases.values()
-        )
-
     def _why_not(
         self, rests: Sequence[DataRange], claim: DataLease, longest: int, has_missed: bool
     ) -> str | None:
@@ -373,10 +357,9 @@ class SourceLeases:
         A range that is neither free nor leased is merged. Claiming it is harmless if no other
         learner can have held it.
         """
-        first, last = overlapping(rests, claim.where)
-        if first < last:
+        if parts_within(rests, claim.where):
             return f"another learner has a part of lease {claim.lease_id}"
-        free = self._free.common(claim.where)
+        free = self.free.common(claim.where)
         # After a whole term without this learner, a merged part may be another learner's work.
         if has_missed and free != [claim.where]:
             return f"lease {claim.lease_id} may have been handed out again, and merged"
@@ -390,7 +373,7 @@ class SourceLeases:
             claim.where.stop <= self._epoch_length if self._epoch_length else not claim.where.epoch
         )
         is_near = ahead < MAX_CLAIM_AHEAD and claim.where.num_samples <= longest and is_within
-        is_near = is_near and self._free.ahead(claim.where) <= MAX_CLAIM_AHEAD * longest
+        is_near = is_near and self.free.ahead(claim.where) <= MAX_CLAIM_AHEAD * longest
         if is_near and len(free) == 1:
             return None
         return f"lease {claim.lease_id} is not known here"
@@ -435,8 +418,8 @@ class SourceLeases:
             if claim.lease_id in holder.leases:
                 continue
             # No record lists this lease. Whatever part of it is not free is merged already.
-            for free in self._free.common(claim.where):
-                self._free.carve(free)
+            for free in self.free.common(claim.where):
+                self.free.carve(free)
                 self._open(holder, DataLease(lease_id=claim.lease_id, where=free))
         holder.leases = dict(sorted(holder.leases.items()))
         if holder.leases:
@@ -449,28 +432,19 @@ class SourceLeases:
         """Whether a learner holds unmerged samples."""
         return learner_id in self.holders and bool(self.holders[learner_id].leases)
 
-    def find_free(self, wanted: DataRange) -> list[DataRange]:
-        """Returns the parts of a range that are neither on lease nor merged, in order."""
-        return self._free.common(wanted)
-
     def list_recurring_suspects(self) -> tuple[tuple[int, int], ...]:
         """Returns the `DataSource.suspects` if they lie in several epochs, as a bad record may."""
-        ranges = [self._count_through_epochs(x) for x in self._suspects.ranges[:MAX_BAD_RANGES]]
+        ranges = [self._count_through_epochs(x) for x in self.suspects.ranges[:MAX_BAD_RANGES]]
         if not (ranges and self.source.length):
             return ()
         first, last = (self.source.find_epoch(x.stop)[0] for x in (ranges[0], ranges[-1]))
         return tuple((x.start, x.stop) for x in ranges) if first < last else ()
 
     @property
-    def has_suspects(self) -> bool:
-        """Whether scripts have failed on samples that are not merged yet."""
-        return bool(self._suspects.ranges)
-
-    @property
     def record(self) -> SourceRecord:
         """The whole state, for a round record. It is the same object until the state changes."""
         if self._record is None:
-            epoch, position = self._free.fresh
+            epoch, position = self.free.fresh
             by_holder = (holder.leases.values() for _, holder in sorted(self.holders.items()))
             self._record = SourceRecord(
                 source=self.source,
@@ -479,7 +453,7 @@ class SourceLeases:
                 next_lease_id=self._next_lease_id,
                 num_merged=self._num_merged,
                 num_returned=self._num_returned,
-                returned=self._free.returned,
+                returned=self.free.returned,
                 leases=tuple(chain.from_iterable(by_holder)),
                 trained=tuple(self._trained),
             )
@@ -487,12 +461,12 @@ class SourceLeases:
 
     @property
     def _num_issued(self) -> int:
-        epoch, position = self._free.fresh
+        epoch, position = self.free.fresh
         return epoch * self._epoch_length + position
 
     def count_totals(self, merged_to: Mapping[str, PackedPlaces | Places]) -> DataTotals:
         """Returns the totals, as if each learner's leases were merged up to its given places."""
-        free = sum(x.num_samples for x in self._free.returned)
+        free = sum(x.num_samples for x in self.free.returned)
         merged = self._num_merged
         for learner_id, places in merged_to.items():
             place = places.find(self.source.name)
@@ -562,14 +536,14 @@ def choose_lease(
 def _choose_entry(
     source: DataSource, free: Sequence[DataRange], holder: Holder, holders: Iterable[Holder]
 ) -> DataRange:
-    epoch = _find_epoch(source, free[0])
+    epoch = _epoch_at(source, free[0].start)
     own = _find_newest_window(source, holder)
-    if own is not None and _find_epoch(source, own) == epoch:
+    if own is not None and _epoch_at(source, own.start) == epoch:
         for where in free:
             if rest := own.common(where):
                 return DataRange(0, rest.start, where.stop)
     readers = Counter(_find_newest_window(source, x) for x in holders)
-    choices = (x for x in _list_entries(source, free) if _find_epoch(source, x) == epoch)
+    choices = (x for x in _list_entries(source, free) if _epoch_at(source, x.start) == epoch)
     return min(choices, key=lambda x: readers[_find_window(source, x.start)])
 
 
@@ -586,8 +560,8 @@ def _find_newest_window(source: DataSource, holder: Holder) -> DataRange | None:
     return None if newest is None else _find_window(source, newest.stop - 1)
 
 
-def _find_epoch(source: DataSource, where: DataRange) -> int:
-    return source.find_epoch(where.start + 1)[0]
+def _epoch_at(source: DataSource, position: int) -> int:
+    return source.find_epoch(position + 1)[0]
 
 
 def _find_window(source: DataSource, position: int, origin: int = 0) -> DataRange:

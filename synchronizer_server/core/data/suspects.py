@@ -55,9 +55,9 @@ class Suspects:
 
     def clear(self, done: DataRange) -> dict[DataRange, tuple[int, ...]]:
         """Ends the suspicion of a range. Returns its suspect parts, in order, with the failures."""
-        first, last = overlapping(self.ranges, done)
-        found = self.ranges[first:last]
-        self.ranges[first:last] = []
+        touched = overlapping(self.ranges, done)
+        found = self.ranges[touched]
+        del self.ranges[touched]
         cleared = {}
         for where in found:
             cleared[where.common(done) or where] = steps = self._failures.pop(where)

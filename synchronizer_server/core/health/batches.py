@@ -60,11 +60,6 @@ class EpochJudge:
         return (ahead, behind) if ahead.epochs > max(1, _FACTOR * behind.most_epochs) else None
 
 
-class _Holder(NamedTuple):
-    learner_id: str
-    shard: int
-
-
 class BatchJudge:
     """Compares the openings of the learners' processes.
 
@@ -74,7 +69,7 @@ class BatchJudge:
 
     def __init__(self, sync_interval: int) -> None:
         self._few_steps = max(sync_interval, _FEW_STEPS)
-        self._holders: dict[int, _Holder] = {}
+        self._holders: dict[int, tuple[str, int]] = {}
         self._firsts: dict[str, Opening] = {}
         self._replays: dict[str, int] = {}
 
@@ -83,10 +78,9 @@ class BatchJudge:
 
         A learner that took over a shard is no twin of the one that had it.
         """
-        holder = self._holders.setdefault(opening.digest, _Holder(learner_id, shard))
+        first_id, first_shard = self._holders.setdefault(opening.digest, (learner_id, shard))
         _trim(self._holders)
-        is_twin = holder.learner_id != learner_id and holder.shard != shard
-        return holder.learner_id if is_twin else None
+        return first_id if first_id != learner_id and first_shard != shard else None
 
     def replayed_steps(self, learner_id: str, opening: Opening, first: Opening | None) -> int:
         """Returns how many steps a process repeats, if it began at the start of the data again.

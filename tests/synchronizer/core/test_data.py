@@ -141,12 +141,12 @@ def test_after_a_restart_leases_stay_until_they_expire():
     again = Script(s.settings, restored=restored, term=2)
     assert again.core.state.account.of("a").trained == 7
     previous, claims = Incarnation(1, 1), (held,)
-    assert again.core.lease_refusal("a", previous, claimed(claims), 1.0) is None
+    assert again.core.data.why_lost("a", previous, claimed(claims), 1.0) is None
     again.advance(TIMEOUT_S - 0.1)
     assert "a" in again.core.state.data.holders()
     again.advance(0.2)
     assert "a" not in again.core.state.data.holders()
-    assert "silent" in (again.core.lease_refusal("a", previous, claimed(claims), again.now) or "")
+    assert "silent" in (again.core.data.why_lost("a", previous, claimed(claims), again.now) or "")
 
 
 def test_more_learners_than_planned_take_part_in_rounds():
@@ -163,7 +163,7 @@ def test_fixed_shards_have_no_leases_and_admit_no_extra_learner():
     s.up("a")
     assert s.core.state.data is None
     assert s.core.shard_for("b") is None
-    assert s.core.lease_refusal("a", None, (), 0.0) is None
+    assert s.core.data.why_lost("a", None, (), 0.0) is None
 
 
 def held_for(s: Script) -> list[list[str]]:
@@ -232,9 +232,9 @@ def test_unrecorded_lease_is_lost_once_others_could_have_taken_it(
         versions = tuple(again.core.state.lineage.current(x) for x in range(again.P))
         later = restored(again, incarnations=lives, versions=versions, ages_s={"b": 1.0})
         again = Script(s.settings, restored=later, term=3)
-    why = again.core.lease_refusal("a", s.lives["a"], claimed(claims), again.now)
+    why = again.core.data.why_lost("a", s.lives["a"], claimed(claims), again.now)
     assert "handed out again" in (why or "")
-    own = again.core.lease_refusal("b", lives["b"], claimed((held,)), again.now)
+    own = again.core.data.why_lost("b", lives["b"], claimed((held,)), again.now)
     assert own is None, "it merged it itself, and need not know"
 
 
@@ -252,7 +252,7 @@ def test_snapshot_learners_get_the_startup_wait_to_claim_leases(just):
     again.advance(s.settings.startup_wait_s)
     assert held_for(again) == []
     assert again.core.state.data.holders() == []
-    assert again.core.state.data.returning.awaited == ()
+    assert again.core.state.data.went_back.awaited == {}
 
 
 def test_learner_at_the_lease_limit_loses_its_leases_and_continues(monkeypatch):

@@ -34,7 +34,9 @@ def started(*, now: float = 0.0, peers: tuple[str, ...] = ("b:1",)) -> LeaseCore
     core = LeaseCore(
         store_id="mine", leader_id=ME, timeout_s=TIMEOUT_S, address="a:1", peers=peers, now=now
     )
-    core.on_replica_changed(is_loaded=True, is_intact=True, position=(1, 10))
+    core.replica.is_loaded = True
+    core.replica.is_intact = True
+    core.replica.position = (1, 10)
     return core
 
 
@@ -78,7 +80,7 @@ def leading(term: int = 3, at: float = 0.0) -> LeaseCore:
 def test_in_sync_store_acquires_at_once_above_every_known_term():
     core = make()
     assert core.tick(0.0) == [ReadLease()]
-    core.on_replica_changed(position=(7, 120))
+    core.replica.position = (7, 120)
     core.on_claim(Holder(term=9, leader_id=OTHER))
     core.on_lease_read(reading(Holder(term=4, leader_id=OTHER), term=4, in_sync={"mine", "x"}), 0.0)
     assert core.on_lease_read(reading(term=4, in_sync={"mine", "x"}), TIMEOUT_S) == [
@@ -88,7 +90,8 @@ def test_in_sync_store_acquires_at_once_above_every_known_term():
 
 def test_term_begun_in_an_empty_store_is_never_requested_again():
     core = started()
-    core.on_replica_changed(position=(0, 0), begun_term=3)
+    core.replica.position = (0, 0)
+    core.replica.begun_term = 3
     assert survey(core, reading()) == [AcquireLease(4, surveyed_term=0)]
     assert core.on_lease_read(reading(Holder(term=3, leader_id=ME), term=3), 50.0) == []
 
@@ -118,7 +121,7 @@ def test_a_lasting_lease_with_another_key_ends_only_a_newcomer(has_met_its_leade
 )
 def test_an_empty_store_of_a_known_run_ends_only_if_no_peer_can_lead(peers, ends):
     core = started()
-    core.on_replica_changed(position=(0, 0))
+    core.replica.position = (0, 0)
     core.on_lease_read(reading(term=4, in_sync={"other-store"}), -TIMEOUT_S)
     for at in range(100):
         effects = core.on_lease_read(reading(term=4, in_sync={"other-store"}), float(at))
@@ -144,7 +147,7 @@ def test_leader_gets_one_timeout_to_refill_an_emptied_lease_store():
 
 def test_standby_does_not_acquire_while_the_leader_replicates():
     core = make()
-    core.on_replica_changed(leader_seen_at=9.0)
+    core.replica.leader_seen_at = 9.0
     assert core.on_lease_read(reading(term=1, in_sync={"mine"}), 10.0) == []
     assert core.on_lease_read(reading(term=1, in_sync={"mine"}), 9.0 + TIMEOUT_S) == [
         AcquireLease(2)
@@ -164,7 +167,7 @@ def test_grant_with_a_lost_answer_is_found_at_the_next_poll():
 def test_overtaken_grant_is_not_led():
     core = make()
     core.on_lease_read(reading(term=1, in_sync={"mine"}), 0.0)
-    core.on_replica_changed(position=(2, 50))
+    core.replica.position = (2, 50)
     ours = Holder(term=2, leader_id=ME)
     assert core.on_lease_read(reading(ours, term=2, in_sync={"mine"}), 1.0) == []
     assert core.role is Role.FOLLOWING
@@ -226,9 +229,9 @@ def test_one_request_is_in_flight_and_a_lost_one_is_retried():
 
 def test_a_process_that_may_not_lead_waits():
     core = make()
-    core.on_replica_changed(may_lead=False)
+    core.replica.may_lead = False
     assert core.on_lease_read(reading(term=1, in_sync={"mine"}), 0.0) == []
-    core.on_replica_changed(may_lead=True)
+    core.replica.may_lead = True
     assert core.on_lease_read(reading(term=1, in_sync={"mine"}), 1.0) == [AcquireLease(2)]
 
 
@@ -306,7 +309,7 @@ def test_restarted_leader_lets_its_standby_go_first():
     dead = Holder(term=3, leader_id=OTHER)
     view = reading(dead, term=3, in_sync={"mine", "other-store"})
     follower.on_lease_read(view, 0.0)
-    follower.on_replica_changed(leader_seen_at=10.0)
+    follower.replica.leader_seen_at = 10.0
     restarted.on_lease_read(view, 11.0)
     free = reading(term=3, in_sync={"mine", "other-store"})
     at_end = 10.0 + TIMEOUT_S
@@ -338,7 +341,7 @@ def test_standby_acquires_first_however_long_the_leader_takes_to_restart(stream_
     died_at = 10.0
     for renewed_at, follows_from, tenths in product((9.0, 9.5, 9.9), (0.0, 9.9), range(1, 60)):
         follower, restarted = started(now=follows_from), started(now=died_at + tenths / 10)
-        follower.on_replica_changed(leader_seen_at=died_at if stream_stays_open else None)
+        follower.replica.leader_seen_at = died_at if stream_stays_open else None
         assert first_acquire_at(follower, renewed_at + TIMEOUT_S) <= died_at + TIMEOUT_S
         assert (
             first_acquire_at(restarted, renewed_at + TIMEOUT_S) == died_at + tenths / 10 + TIMEOUT_S
@@ -401,7 +404,7 @@ def test_a_survey_passes_only_over_a_round_that_has_waited_for_this_store(
     view, position, stated, is_intact, leads
 ):
     core = started()
-    core.on_replica_changed(is_intact=is_intact)
+    core.replica.is_intact = is_intact
     answer = peer(position, **{"copied_to": frozenset({"mine"}), **stated})
     assert isinstance(survey(core, view, answer)[0], AcquireLease) == leads
 
@@ -417,7 +420,7 @@ def test_a_peer_that_leads_without_the_lease_wins_a_survey():
 def test_a_store_that_redis_excludes_does_not_lead_past_signs_of_more_rounds(answer):
     """The listed store may have been replaced, or ours may hold a term that was never served."""
     core = started()
-    core.on_replica_changed(position=(2, 10))
+    core.replica.position = (2, 10)
     assert survey(core, reading(term=1, in_sync={"x"}), answer) == [AskPeers()]
     assert mentions(core.why_waiting, "b:1", "diloco promote")
 
@@ -426,7 +429,7 @@ def test_a_store_that_redis_excludes_does_not_lead_past_signs_of_more_rounds(ans
 def test_a_store_with_only_the_seed_leads_if_the_listed_store_is_empty(global_step, leads):
     """The listed store waits for this one, so no other synchronizer could lead."""
     core = started(peers=("b:1", "c:1"))
-    core.on_replica_changed(position=(1, global_step))
+    core.replica.position = (1, global_step)
     listed = peer((0, 0), standing=Standing.EMPTY)
     unknown = peer((0, 0), "c:1", standing=Standing.UNKNOWN)
     effects = survey(core, reading(term=2, in_sync={"x"}), listed, unknown)
@@ -443,7 +446,7 @@ def test_a_survey_is_void_once_another_term_has_begun():
 
 def test_a_process_neither_leads_nor_reports_a_position_before_its_store_is_loaded():
     core = make()
-    core.on_replica_changed(is_loaded=False)
+    core.replica.is_loaded = False
     assert core.on_lease_read(reading(term=1, in_sync={"mine"}), 0.0) == []
     assert core.standing is Standing.LOADING
 
@@ -458,7 +461,7 @@ def test_a_process_neither_leads_nor_reports_a_position_before_its_store_is_load
 )
 def test_a_new_run_begins_without_its_standby_unless_that_may_hold_a_run(answers, effect):
     core = started()
-    core.on_replica_changed(position=(0, 0))
+    core.replica.position = (0, 0)
     assert survey(core, reading(), *answers) == [effect]
 
 
@@ -479,7 +482,7 @@ def test_only_a_lease_that_was_renewed_after_a_restart_of_redis_is_live(remainin
 def test_a_live_lease_does_not_vouch_for_a_store_that_deferred_its_syncs():
     """A power cut may have taken rounds from it."""
     core = started()
-    core.on_replica_changed(is_intact=False)
+    core.replica.is_intact = False
     core.on_lease_read(reading(Holder(term=1, leader_id=OTHER), term=1, in_sync={"mine"}), 0.0)
     assert core.on_lease_read(reading(term=1, in_sync={"mine"}), TIMEOUT_S) == [AskPeers()]
 
@@ -501,7 +504,7 @@ def test_the_notices_of_a_stalled_leader_do_not_hold_back_a_standby_that_would_d
     core.on_lease_read(free, 0.0)
     assert core.is_electable(1.0)
     assert not core.is_electable(TIMEOUT_S), "Redis has not answered since"
-    core.on_replica_changed(leader_seen_at=10.0)
+    core.replica.leader_seen_at = 10.0
     assert core.on_lease_read(free, 10.0) == []
-    core.on_replica_changed(offers_to_lead=True)
+    core.replica.offers_to_lead = True
     assert core.on_lease_read(free, 10.0) == [AcquireLease(5)]

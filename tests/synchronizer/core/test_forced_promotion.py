@@ -32,14 +32,15 @@ def make(*, forced_term: int = 0) -> LeaseCore:
         store_id="mine", leader_id=ME, timeout_s=TIMEOUT_S, address="far:1", peers=("hub:1",),
         now=0.0, forced_term=forced_term,
     )  # fmt: skip
-    core.on_replica_changed(position=(2, 10), is_loaded=True)
+    core.replica.position = (2, 10)
+    core.replica.is_loaded = True
     return core
 
 
 def following() -> LeaseCore:
     """A standby that has caught up with the hub's leader."""
     core = make()
-    core.on_replica_changed(is_intact=True)
+    core.replica.is_intact = True
     core.on_lease_read(reading(HUB_LEADS, term=2, in_sync={"hub", "mine"}), -TIMEOUT_S)
     return core
 
@@ -131,7 +132,7 @@ def test_claim_received_while_persisting_voids_the_promotion():
 
 def test_the_next_process_on_the_store_leads_again_in_a_later_term_while_the_hub_is_away():
     core = make(forced_term=FORCED)
-    core.on_replica_changed(begun_term=FORCED)
+    core.replica.begun_term = FORCED
     assert core.on_no_answer(1.0) == [PersistPromotion(FORCED + 1)]
     assert core.on_promotion_persisted(FORCED + 1) == [Lead(FORCED + 1)]
     core = make(forced_term=FORCED)
@@ -156,17 +157,17 @@ def test_restarted_process_ignores_a_promotion_that_has_ended(what: str):
         assert core.on_claim(Holder(term=FORCED + 1, leader_id=HUB)) == [PersistPromotion(0)]
         expected = []
     else:
-        core.on_replica_changed(begun_term=FORCED + 1)
+        core.replica.begun_term = FORCED + 1
     assert core.on_lease_read(view, 1.0) == expected
     assert core.role is Role.FOLLOWING
 
 
 def test_promotion_waits_for_a_complete_store_that_can_begin():
     core = make(forced_term=TERM_GAP)
-    core.on_replica_changed(position=(0, 0))
+    core.replica.position = (0, 0)
     assert core.on_no_answer(1.0) == []
     assert "complete copy" in core.why_waiting
-    core.on_replica_changed(position=(2, 10))
+    core.replica.position = (2, 10)
     core.defer_to_peers("DISK_FULL", 1.0)
     assert core.on_no_answer(2.0) == []
     assert "DISK_FULL" in core.why_waiting
@@ -236,7 +237,7 @@ def test_peers_are_asked_for_the_leader_address_while_the_lease_store_is_down():
     core.on_claim(Holder(term=9, leader_id="promoted"))
     assert core.on_no_answer(1.0) == [AskPeers()]
     core.on_peers([], 1.5)
-    core.on_replica_changed(leader_seen_at=1.6)
+    core.replica.leader_seen_at = 1.6
     assert core.on_no_answer(2.0) == [], "it replicates from the leader"
 
 
@@ -266,7 +267,7 @@ def test_promotion_is_refused_when_unsafe_or_unnecessary(
 
 def test_promotion_is_refused_while_a_leader_replicates_or_we_lead():
     core = make()
-    core.on_replica_changed(leader_seen_at=1.0)
+    core.replica.leader_seen_at = 1.0
     for at, reason in ((4.9, Reason.HUB_ANSWERS), (5.0, None)):
         why = promotion_refusal(core, None, [], at, has_cut=True)
         assert (None if why is None else why[0]) == reason

@@ -105,7 +105,7 @@ def test_after_a_restore_leases_are_claimed_only_from_the_snapshot():
     assert "already used" in why_lost(data_leases, held, later, "1.7")
     data_leases.joined("a", Incarnation(2, 2), ONE, claimed([held]))
     assert "already used" in why_lost(data_leases, held, ONE, "1.7")
-    assert data_leases.returning.awaited == ("b",)
+    assert list(data_leases.went_back.awaited) == ["b"]
 
 
 def test_after_a_restore_other_leases_are_free_and_can_be_claimed():

@@ -161,7 +161,7 @@ def test_merged_samples_that_are_leased_again_count_as_merged_twice(leases, star
     commit(leases, 1, (1, 4))
     leases.give_back("a", ONE)
     leases = DataLeases(length=0, lease_length=1, record=leases.record)
-    free = leases.sources["web"]._free
+    free = leases.sources["web"].free
     free.carve(DataRange(0, 4, 30))
     free.give(DataRange(0, start, start + 26))
     lease = leases.grant("a", ONE, "4", "web", 26)

@@ -64,14 +64,13 @@ def test_before_a_step_is_measured_a_push_gets_as_long_as_a_silent_learner(silen
 
 def test_the_averages_begin_with_the_first_value_and_move_by_the_smoothing():
     p = pace(smoothing=0.5)
-    assert not p.known
+    assert (p.step_s, p.quorum_s, p.sync_s) == (None, None, None)
     p.observe_step(1.0)
     p.observe_step(2.0)
     p.observe_sync(4.0)
     p.observe_sync(0.0)
     p.observe_quorum(3.0)
     assert (p.step_s, p.sync_s, p.quorum_s) == (1.5, 2.0, 3.0)
-    assert p.known
 
 
 def roster_of(**step_times):

@@ -166,7 +166,7 @@ def test_in_sync_set_is_rewritten_to_an_emptied_lease_store():
 
 def test_write_revisions_increase():
     core = backed()
-    first = core._revision
+    first = core.revision
     core.on_stored_in_sync(None)
     (write,) = [e for e in core.advance(lease_held=True, now=1.0) if isinstance(e, WriteInSync)]
     assert write.revision > first

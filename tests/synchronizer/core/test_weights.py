@@ -7,10 +7,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from decoupled_diloco.errors import DilocoError, Reason
 from synchronizer_server.core.effects import AcceptPush
 from synchronizer_server.core.events import PushOpened, PushStaged
-from synchronizer_server.core.weights import MAX_STEPS, MAX_TOKENS, contribution_weight, weight_of
+from synchronizer_server.core.weights import (
+    MAX_STEPS,
+    MAX_TOKENS,
+    contribution_weight,
+    weight_of,
+    why_impossible,
+)
 from tests.support.core.script import Script, only, settings
 
 
@@ -49,9 +54,7 @@ def test_no_tokens_weigh_nothing() -> None:
 )
 def test_impossible_counters_are_refused(num_tokens: int, num_steps: int) -> None:
     """A broken or hostile learner cannot buy weight, divide by zero or make it infinite."""
-    with pytest.raises(DilocoError) as caught:
-        contribution_weight(num_tokens, num_steps)
-    assert caught.value.reason is Reason.BAD_COUNTERS
+    assert "expected an integer" in why_impossible(num_tokens, num_steps)
 
 
 @pytest.mark.parametrize(("weighting", "share"), [("paper", 0.1), ("tokens", 0.25)])

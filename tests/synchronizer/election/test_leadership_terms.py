@@ -25,7 +25,7 @@ def contender(server: MemoryLeaseServer) -> Leadership:
     leadership = Leadership(
         candidate, lease_store=MemoryLease(server), peers=(), ask_peers=no_peers, clock=server.clock
     )
-    leadership.core.on_replica_changed(is_loaded=True)
+    leadership.core.replica.is_loaded = True
     return leadership
 
 

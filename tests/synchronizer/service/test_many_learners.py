@@ -10,7 +10,7 @@ import pytest
 from decoupled_diloco.rpc.channel import add_port, open_blocking_channel, server_options
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.effects import WaitChanged
-from synchronizer_server.core.pacing import fleet_step_s
+from synchronizer_server.core.pacing import sorted_fleet_step_s
 from synchronizer_server.core.roster import LearnerState, Roster
 from synchronizer_server.rpc.limits import backlog_options
 from tests.support.core.script import Script, only, settings
@@ -38,7 +38,7 @@ def test_incremental_roster_counts_match_a_recount() -> None:
             roster.reported(learner, report, now)
         if rng.random() < 0.5:
             steps = [x.step_s for x in roster if x.takes_part and x.step_s is not None]
-            assert roster.median_step_s() == fleet_step_s(steps)
+            assert roster.median_step_s() == sorted_fleet_step_s(sorted(steps))
             here = [x for x in roster if not x.state.has_left and x.state is not LearnerState.GONE]
             assert roster.num_around() == len(here)
 

@@ -270,7 +270,7 @@ class _Runs:
 
     async def time_out(self, learner_id):
         self._engine.core.state.roster.find(learner_id).last_seen_at -= _NEVER_S
-        self._engine.core._data._reconnects_until = 0.0  # It lasts as long, from the first join.
+        self._engine.core.data._reconnects_until = 0.0  # It lasts as long, from the first join.
         self._engine.handle(Tick())
 
     def _has_reported(self, learner_id, local_step):
