@@ -44,12 +44,11 @@ from synchronizer_server.election.leadership import Candidate, Election
 from synchronizer_server.http.facts import Sources
 from synchronizer_server.http.history import History
 from synchronizer_server.http.listener import INSECURE_HTTP_HINT, StatusPage
-from synchronizer_server.http.metrics import Metrics, ProcessView, view_of
+from synchronizer_server.http.metrics import Metrics
 from synchronizer_server.leader.dependencies import Resources
 from synchronizer_server.leader.first_layout import RoomCheck
 from synchronizer_server.leader.snapshot_uploads import SnapshotUploads
 from synchronizer_server.membership.base import Membership
-from synchronizer_server.membership.lease_base import LeaseStore
 from synchronizer_server.membership.redis import RedisMembership
 from synchronizer_server.membership.redis_address import require_secure_redis
 from synchronizer_server.membership.redis_client import RedisClient
@@ -78,7 +77,6 @@ from synchronizer_server.settings import ServerSettings
 from synchronizer_server.shards.group import DeferredSync, Shards
 from synchronizer_server.shards.links import ShardView
 from synchronizer_server.shards.resharding import Resharding
-from synchronizer_server.stats.loop_delay import LoopDelay
 from synchronizer_server.stats.run_warnings import RunWarnings
 from synchronizer_server.stats.timings import INTERVAL_S, StoreWatch
 from synchronizer_server.store.disk import DiskStore
@@ -287,7 +285,7 @@ class Server:
             snapshots=self._snapshots,
         )
 
-    def _open_membership(self) -> tuple[Membership, LeaseStore | None]:
+    def _open_membership(self) -> tuple[Membership, RedisLease | None]:
         """Returns the membership and the lease store, which is None without peers."""
         settings = self._settings
         if settings.redis is None:
@@ -315,7 +313,7 @@ class Server:
         self._redis = client
         return RedisMembership(client), RedisLease(client) if settings.peers else None
 
-    def _election(self, lease_store: LeaseStore, resources: Resources) -> Election:
+    def _election(self, lease_store: RedisLease, resources: Resources) -> Election:
         settings = self._settings
         assert self._redis is not None, "peers require Redis"
         identity = StoreIdentity(settings.store, originals=resources.store.originals)
@@ -343,9 +341,8 @@ class Server:
         board = Switchboard()
         node = self.node = Node(self._run, self._settings, resources, board, election)
         ports = self._ports(board)
-        delay = LoopDelay()
-        view = view_of(node, self._run.run_id, delay)
-        page = self._page(view, election, ports.port)
+        metrics = Metrics(node, self._run.run_id)
+        page = self._page(node, metrics, ports.port)
 
         async def serve() -> None:
             await ports.start()
@@ -369,7 +366,7 @@ class Server:
             self._report_health(ports),
             self._store_watch.run(node.write_limit_s),
             _answer_during_load(ports, page, resources),
-            delay.run(),
+            metrics.measure_loop_delay(),
             scrubber.run(),
             self._certificates.keep_current(),
             ports.authority.remind_peers(),
@@ -429,14 +426,14 @@ class Server:
             click.echo(_invitation(ports.authority.invite(InviteRequest(days=DEFAULT_DAYS))))
         return ports
 
-    def _page(self, view: ProcessView, election: Election | None, port: int) -> StatusPage | None:
+    def _page(self, node: Node, metrics: Metrics, port: int) -> StatusPage | None:
         settings = self._settings
         if settings.http_address is None:
             return None
         host = parse_address(settings.address).host
         sources = Sources(
-            view=view,
-            metrics=Metrics(view).collect,
+            node=node,
+            metrics=metrics.collect,
             history=self._history,
             address=settings.advertise or str(Address(host, port)),
             peers=settings.peer_addresses,
@@ -444,7 +441,6 @@ class Server:
             free_bytes=lambda: self._store_watch.free_bytes,
             durability=settings.durability,
             redis=self._redis,
-            leadership=None if election is None else election.leadership,
         )
         return StatusPage(
             settings.http_address,

@@ -27,7 +27,7 @@ from synchronizer_server.core.election import (
     Role,
     promotion_refusal,
 )
-from synchronizer_server.membership.lease_base import LeaseStore, LeaseView
+from synchronizer_server.membership.redis_lease import LeaseView, RedisLease
 from synchronizer_server.runner import Runner
 from synchronizer_server.store.identity import StoreIdentity
 
@@ -93,7 +93,7 @@ class Leadership:
         self,
         candidate: Candidate,
         *,
-        lease_store: LeaseStore,
+        lease_store: RedisLease,
         peers: Sequence[str],
         ask_peers: AskPeers,
         clock: Callable[[], float],

@@ -3,7 +3,6 @@
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable
-from dataclasses import dataclass
 from functools import cached_property, partial
 from importlib import resources
 from pathlib import PurePath
@@ -13,17 +12,20 @@ from aiohttp import web
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.channel import Address, is_local_name, is_loopback
-from synchronizer_server.http.facts import Sources
-from synchronizer_server.http.feed import (
-    GZIP_HEADER,
-    Feed,
-    Frame,
-    pack,
-    sample_frame,
-    sample_metrics,
-)
+from synchronizer_server.http.facts import GZIP_HEADER, Frame, Sources, pack, sample_frame
+from synchronizer_server.http.feed import Feed, Finish
+from synchronizer_server.http.metrics import CONTENT_TYPE
 
 logger = logging.getLogger(__name__)
+
+MAX_VIEWERS: Final = 64
+"""Limit on open event streams; further ones are refused."""
+SLOW_S: Final = 5.0
+"""Seconds that a viewer may take to receive one frame."""
+SLOW_BYTES_PER_S: Final = 50_000.0
+"""Minimum transfer rate, which extends that deadline for large frames."""
+PAUSE_S: Final = 1.0
+"""Minimum seconds between two frames, which all viewers share."""
 
 _RETRY_S: Final = 2
 
@@ -45,34 +47,12 @@ _HEADERS: Final = {
     "Referrer-Policy": "no-referrer",
     "Cross-Origin-Resource-Policy": "same-origin",
     "Cache-Control": "no-store",
+    # One request per connection, so that idle clients cannot hold connections.
+    "Connection": "close",
 }
 _READ_ONLY: Final = ("GET", "HEAD")
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Limits:
-    """Limits on HTTP clients.
-
-    Attributes:
-        max_connections: open connections; further ones are closed without a response.
-        max_viewers: open event streams; further ones are refused.
-        request_s: deadline for a request and its response, except for event streams.
-        slow_s: seconds that a viewer may take to receive one frame.
-        slow_bytes_per_s: minimum transfer rate, which extends that deadline for large frames.
-        pause_s: minimum seconds between two frames, which all viewers share.
-    """
-
-    max_connections: int = 128
-    max_viewers: int = 64
-    request_s: float = 30.0
-    slow_s: float = 5.0
-    slow_bytes_per_s: float = 50_000.0
-    pause_s: float = 1.0
-
-
-DEFAULT_LIMITS: Final = Limits()
 
 
 class Pages:
@@ -90,19 +70,15 @@ class Pages:
         self,
         sources: Sources,
         address: Address,
-        *,
         is_serving: Callable[[], bool],
         on_stream: Callable[[web.Request], None],
-        limits: Limits,
     ) -> None:
-        self.frames = Feed(partial(sample_frame, sources), limits.pause_s)
-        self._metrics = Feed(partial(sample_metrics, sources), limits.pause_s)
+        self.frames = Feed(partial(sample_frame, sources), PAUSE_S)
+        self._metrics = Feed(self._sample_metrics, PAUSE_S)
         self._sources = sources
-        self._view = sources.view
         self._is_local = is_loopback(address)
         self._is_serving = is_serving
         self.on_stream = on_stream
-        self._limits = limits
         self._failure = ""
         self.num_viewers = 0
         """Number of open event streams."""
@@ -124,17 +100,7 @@ class Pages:
 
     @web.middleware
     async def _guard(self, request: web.Request, handler: Handler) -> web.StreamResponse:
-        """Applies the method and host checks, and closes the connection after the response."""
-        try:
-            response = await self._answer(request, handler)
-        except web.HTTPException as error:
-            error.force_close()
-            raise
-        # One request per connection, so that idle clients cannot hold connections.
-        response.force_close()
-        return response
-
-    async def _answer(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+        """Applies the method and host checks, and hides internal errors."""
         if request.method not in _READ_ONLY:
             raise web.HTTPMethodNotAllowed(
                 request.method, _READ_ONLY, text="this page is read-only"
@@ -163,11 +129,13 @@ class Pages:
             raise web.HTTPServiceUnavailable(text="the synchronizer is stopping")
         return web.Response(body=seen.body, content_type="application/json")
 
+    def _sample_metrics(self) -> Finish[bytes]:
+        render = self._sources.metrics()
+        return lambda least_s: (render(), least_s)
+
     async def _scrape(self, _: web.Request) -> web.Response:
-        exposition = await self._metrics.newest()
-        assert exposition is not None, "only the frames' feed is closed"
-        body, content_type = exposition
-        return web.Response(body=body, headers={"Content-Type": content_type})
+        body = await self._metrics.newest()
+        return web.Response(body=body, headers={"Content-Type": CONTENT_TYPE})
 
     async def _health(self, request: web.Request) -> web.Response:
         """Passes until the process stops. With ``?check=store``, it also fails on a hung store.
@@ -175,11 +143,12 @@ class Pages:
         Liveness probes ask the plain route, and a restart would not mend the disk.
         """
         checks_store = "store" in request.query.getall("check", ())
-        return self._answer_probe(self._view.store_hang() if checks_store else "")
+        return self._answer_probe(self._sources.node.resources.store_hang() if checks_store else "")
 
     async def _readiness(self, _: web.Request) -> web.Response:
         """Reports ready if this process leads or can take over. Rolling restarts rely on it."""
-        return self._answer_probe(self._view.store_hang() or self._view.why_not_ready())
+        node = self._sources.node
+        return self._answer_probe(node.resources.store_hang() or node.why_not_ready())
 
     def _answer_probe(self, problem: str) -> web.Response:
         problem = problem if self._is_serving() else "stopping"
@@ -187,9 +156,9 @@ class Pages:
 
     async def _events(self, request: web.Request) -> web.StreamResponse:
         """Streams every frame to a viewer until either side closes."""
-        if self.num_viewers >= self._limits.max_viewers:
+        if self.num_viewers >= MAX_VIEWERS:
             raise web.HTTPServiceUnavailable(
-                text=f"{self._limits.max_viewers} viewers are connected already; try again later",
+                text=f"{MAX_VIEWERS} viewers are connected already; try again later",
                 headers={"Retry-After": str(_RETRY_S)},
             )
         headers = {"Content-Type": "text/event-stream; charset=utf-8", "X-Accel-Buffering": "no"}
@@ -199,7 +168,6 @@ class Pages:
         if request.method == "HEAD":
             return web.Response(headers=headers)
         response = web.StreamResponse(headers=headers)
-        response.force_close()
         self.num_viewers += 1
         self.on_stream(request)
         try:
@@ -222,7 +190,7 @@ class Pages:
     @cached_property
     def _last_frame(self) -> Frame:
         """The state at the process's stop, without which a viewer could miss the run's end."""
-        return sample_frame(self._sources)(self._limits.pause_s)[0]
+        return sample_frame(self._sources)(PAUSE_S)[0]
 
     async def _send_frames(
         self, request: web.Request, response: web.StreamResponse, *, is_packed: bool
@@ -231,7 +199,7 @@ class Pages:
         await response.write(GZIP_HEADER + pack(first) if is_packed else first)
         async for seen in self._all_frames():
             data = seen.packed if is_packed else seen.event
-            limit_s = max(self._limits.slow_s, len(data) / self._limits.slow_bytes_per_s)
+            limit_s = max(SLOW_S, len(data) / SLOW_BYTES_PER_S)
             try:
                 async with asyncio.timeout(limit_s):
                     await response.write(data)
@@ -256,3 +224,4 @@ def _asset(body: bytes, content_type: str) -> Handler:
 
 async def _secure(_: web.Request, response: web.StreamResponse) -> None:
     response.headers.update(_HEADERS)
+    response.force_close()

@@ -6,67 +6,14 @@ before the next.
 
 import asyncio
 import time
-import zlib
 from collections.abc import Callable
-from dataclasses import dataclass
 from typing import Final
-
-from synchronizer_server.http.facts import Sources, sample
-from synchronizer_server.http.metrics import Exposition
 
 _MAX_LOAD: Final = 0.05
 """Maximum share of event loop time for frames, and likewise for scrapes."""
-_MAX_BYTES_PER_S: Final = 1_000_000
-"""Maximum data rate to one viewer."""
-
-
-@dataclass(frozen=True, slots=True)
-class Frame:
-    """The encoded status of the fleet at one moment.
-
-    Attributes:
-        body: JSON in one line.
-        event: the body as a server-sent event, encoded once for all viewers.
-        packed: the event as a block of a gzip stream that began with `GZIP_HEADER`, at a sixth of
-            the size. The block refers to no earlier one, so every viewer can get the same bytes.
-    """
-
-    body: bytes
-    event: bytes
-    packed: bytes
-
-
-GZIP_HEADER: Final = b"\x1f\x8b\x08\x00\x00\x00\x00\x00\x00\xff"
-
-
-def pack(text: bytes) -> bytes:
-    """Compresses text into a block of a gzip stream that the receiver can decode at once."""
-    packer = zlib.compressobj(level=1, wbits=-zlib.MAX_WBITS)
-    return packer.compress(text) + packer.flush(zlib.Z_FULL_FLUSH)
-
 
 type Finish[T] = Callable[[float], tuple[T, float]]
 """Given the shortest pause in seconds, returns a value and the pause that must follow it."""
-
-
-def sample_frame(sources: Sources) -> Finish[Frame]:
-    """Samples the status for a `Feed`. A large frame is followed by a longer pause."""
-    encode = sample(sources)
-
-    def finish(least_s: float) -> tuple[Frame, float]:
-        body = encode()
-        pause_s = max(least_s, len(body) / _MAX_BYTES_PER_S)
-        body = b'{"pause_s":%.3f,%b' % (pause_s, body[1:])
-        event = b"event: status\ndata: %b\n\n" % body
-        return Frame(body, event, pack(event)), pause_s
-
-    return finish
-
-
-def sample_metrics(sources: Sources) -> Finish[Exposition]:
-    """Samples the metrics for a `Feed`."""
-    render = sources.metrics()
-    return lambda least_s: (render(), least_s)
 
 
 class Feed[T]:

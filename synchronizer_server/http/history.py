@@ -7,13 +7,12 @@ has the full record.
 import logging
 import math
 import threading
-import time
 from collections import defaultdict, deque
-from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass, replace
-from typing import Any, Final
+from collections.abc import Callable, Mapping
+from time import monotonic
+from typing import Any, Final, NamedTuple
 
-from decoupled_diloco.fault_points import wall as wall_clock
+from decoupled_diloco.fault_points import wall
 from decoupled_diloco.telemetry.waits import PAUSED
 
 logger = logging.getLogger(__name__)
@@ -30,8 +29,7 @@ Sentence = tuple[str, str]
 """Subject and text."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Event:
+class Event(NamedTuple):
     """One entry of the page's event list.
 
     Attributes:
@@ -47,11 +45,10 @@ class Event:
     time: float
     subject: str
     text: str
-    times: int = 1
+    times: int
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class HistoryView:
+class HistoryView(NamedTuple):
     """A copy of the history at one moment.
 
     Attributes:
@@ -76,51 +73,16 @@ class HistoryView:
         return {learner_id: total / len(self.weights) for learner_id, total in sums.items()}
 
 
-class Events:
-    """The most recent distinct events.
-
-    Args:
-        most: maximum number to keep.
-    """
-
-    def __init__(self, most: int) -> None:
-        self._most = most
-        self._kept: dict[tuple[str, str], Event] = {}
-
-    def add(self, event: Event) -> None:
-        """Adds an event. A repeated one moves to the front and its count increases."""
-        key = event.subject, event.text
-        before = self._kept.pop(key, None)
-        self._kept[key] = event if before is None else replace(event, times=before.times + 1)
-        if len(self._kept) > self._most:
-            del self._kept[next(iter(self._kept))]
-
-    def __iter__(self) -> Iterator[Event]:
-        return iter(self._kept.values())
-
-
 class History:
-    """Receives journal events from any thread, and keeps what the page shows.
+    """Receives journal events from any thread, and keeps what the page shows."""
 
-    Args:
-        wall: seconds since the epoch, used only for display.
-        clock: monotonic seconds.
-    """
-
-    def __init__(
-        self,
-        *,
-        wall: Callable[[], float] = wall_clock,
-        clock: Callable[[], float] = time.monotonic,
-    ) -> None:
-        self._wall = wall
-        self._clock = clock
+    def __init__(self) -> None:
         self._lock = threading.Lock()
         self._weights: deque[Mapping[str, float]] = deque(maxlen=SHARE_ROUNDS)
         self._store_failure = ""
         self._num_events = 0
-        self._news = Events(MAX_EVENTS)
-        self._left_out = Events(MAX_LEFT_OUT)
+        self._news: dict[Sentence, Event] = {}
+        self._left_out: dict[Sentence, Event] = {}
         self._failures: set[str] = set()
 
     def record(self, kind: str, fields: Mapping[str, Any]) -> None:
@@ -136,21 +98,24 @@ class History:
     def view(self) -> HistoryView:
         """Returns a copy of the current history."""
         with self._lock:
-            events = sorted([*self._news, *self._left_out], key=lambda x: x.number, reverse=True)
             # Convert now, so that the events' ages survive a change of the wall clock.
-            zero = self._wall() - self._clock()
-            return HistoryView(
-                events=tuple(replace(x, time=round(zero + x.time, 3)) for x in events),
-                weights=tuple(self._weights),
-            )
+            zero = wall() - monotonic()
+            kept = sorted([*self._news.values(), *self._left_out.values()], reverse=True)
+            events = tuple(x._replace(time=round(zero + x.time, 3)) for x in kept)
+            return HistoryView(events, tuple(self._weights))
 
-    def _note(self, subject: str, text: str, to: Events | None = None) -> None:
+    def _note(self, subject: str, text: str, *, is_left_out: bool = False) -> None:
+        """Adds an event. A repeated one moves to the front and its count increases."""
         if not text.isprintable():
             text = "".join(x if x.isprintable() else "\N{REPLACEMENT CHARACTER}" for x in text)
         text = text if len(text) <= _MAX_TEXT else text[: _MAX_TEXT - 3] + "..."
+        kept, most = (self._left_out, MAX_LEFT_OUT) if is_left_out else (self._news, MAX_EVENTS)
+        before = kept.pop((subject, text), None)
         self._num_events += 1
-        event = Event(number=self._num_events, time=self._clock(), subject=subject, text=text)
-        (self._news if to is None else to).add(event)
+        times = 1 if before is None else before.times + 1
+        kept[subject, text] = Event(self._num_events, monotonic(), subject, text, times)
+        if len(kept) > most:
+            del kept[next(iter(kept))]
 
     def _record(self, kind: str, fields: Mapping[str, Any]) -> None:
         if kind == "round":
@@ -173,7 +138,7 @@ class History:
         if weights:  # a rolled-back fragment has no contributors
             self._weights.append(weights)
         for learner_id, reason in fields["dropped"].items():
-            self._note(learner_id, f"was left out of a round: {reason}", self._left_out)
+            self._note(learner_id, f"was left out of a round: {reason}", is_left_out=True)
 
     def _persisted(self) -> None:
         if self._store_failure:
@@ -183,28 +148,17 @@ class History:
 
 def sentence(kind: str, fields: Fields) -> Sentence | None:
     """Returns an event's subject and text, or None for a routine one such as most rounds."""
-    describe = _SENTENCES.get(kind)
+    if kind == "round":
+        kind = "rollback" if "rolled_back" in fields else ""
+    if kind in _TEMPLATES:
+        subject, text = _TEMPLATES[kind]
+        return subject.format_map(fields), text.format_map(fields)
+    describe = _DESCRIBERS.get(kind)
     return describe(fields) if describe is not None else None
 
 
 def _because(text: str, reason: object) -> str:
     return f"{text}: {reason}" if reason else text
-
-
-def _start(fields: Fields) -> Sentence:
-    return "synchronizer", f"term {fields['term']} begins at global step {fields['global_step']}"
-
-
-def _handover(fields: Fields) -> Sentence:
-    text = f"hands over to standby {fields['standby_id']}, because {fields['cause']}"
-    return "synchronizer", text
-
-
-def _round(fields: Fields) -> Sentence | None:
-    if "rolled_back" not in fields:
-        return None
-    subject = f"fragment {fields['fragment']}"
-    return subject, f"was rolled back in round {fields['global_step']}: {fields['rolled_back']}"
 
 
 def _wait(fields: Fields) -> Sentence:
@@ -244,10 +198,27 @@ def _persist_failed(fields: Fields) -> Sentence:
     return "store", f"{what} is not persisted, merging waits: {fields['reason']}"
 
 
-_SENTENCES: Final[Mapping[str, Callable[[Fields], Sentence | None]]] = {
-    "start": _start,
-    "handover": _handover,
-    "round": _round,
+_TEMPLATES: Final[Mapping[str, Sentence]] = {
+    "start": ("synchronizer", "term {term} begins at global step {global_step}"),
+    "handover": ("synchronizer", "hands over to standby {standby_id}, because {cause}"),
+    "stop": ("synchronizer", "stopped leading at global step {global_step}"),
+    "rollback": ("fragment {fragment}", "was rolled back in round {global_step}: {rolled_back}"),
+    "damped": ("run", "damped a round with unusually long pushes or few learners"),
+    "fault": ("run", "{text}"),
+    "seeded": ("run", "is seeded"),
+    "complete": ("run", "is complete at global step {global_step}"),
+    "drained": ("run", "is drained at global step {global_step}"),
+    "warning": ("{subject}", "{reason}: {message}"),
+    "warning_resolved": ("{subject}", "{reason} is resolved"),
+    "store_lost": ("store", "lacks the run that {learner_id} holds"),
+    "quorum": ("quorum", "is {quorum}, was {before}"),
+    "shards": ("shards", "{detail}"),
+    "recovery": ("{learner_id}", "asks {donor} for its inner state"),
+    "recovered": ("{learner_id}", "has the inner state of {donor}"),
+    "snapshot_begun": ("snapshot {snapshot}", "is being taken"),
+}
+
+_DESCRIBERS: Final[Mapping[str, Callable[[Fields], Sentence]]] = {
     "wait": _wait,
     "learner": _learner,
     "quarantine": _quarantine,
@@ -255,21 +226,7 @@ _SENTENCES: Final[Mapping[str, Callable[[Fields], Sentence | None]]] = {
     "relay": _relay,
     "snapshot": _snapshot,
     "persist_failed": _persist_failed,
-    "damped": lambda _: ("run", "damped a round with unusually long pushes or few learners"),
-    "fault": lambda x: ("run", x["text"]),
-    "warning": lambda x: (x["subject"], f"{x['reason']}: {x['message']}"),
-    "warning_resolved": lambda x: (x["subject"], f"{x['reason']} is resolved"),
-    "seeded": lambda _: ("run", "is seeded"),
-    "complete": lambda x: ("run", f"is complete at global step {x['global_step']}"),
-    "drained": lambda x: ("run", f"is drained at global step {x['global_step']}"),
-    "stop": lambda x: ("synchronizer", f"stopped leading at global step {x['global_step']}"),
-    "store_lost": lambda x: ("store", f"lacks the run that {x['learner_id']} holds"),
-    "quorum": lambda x: ("quorum", f"is {x['quorum']}, was {x['before']}"),
     "drain": lambda x: (x["learner_id"], _because("is asked to leave", x["reason"])),
-    "shards": lambda x: ("shards", x["detail"]),
-    "recovery": lambda x: (x["learner_id"], f"asks {x['donor']} for its inner state"),
-    "recovered": lambda x: (x["learner_id"], f"has the inner state of {x['donor']}"),
     "not_recovered": lambda x: (x["learner_id"], _because("got no inner state", x["reason"])),
-    "snapshot_begun": lambda x: (f"snapshot {x['snapshot']}", "is being taken"),
     "snapshot_failed": lambda x: (f"snapshot {x['snapshot']}", _because("failed", x["reason"])),
 }

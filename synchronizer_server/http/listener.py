@@ -12,17 +12,17 @@ from typing import Final
 from aiohttp import web
 
 from decoupled_diloco.errors import DilocoError
-from decoupled_diloco.rpc.channel import (
-    Address,
-    not_bound,
-    parse_address,
-    require_secure,
-)
+from decoupled_diloco.rpc.channel import Address, not_bound, parse_address, require_secure
 from decoupled_diloco.security.accounts import require_own
-from synchronizer_server.http.application import DEFAULT_LIMITS, Handler, Limits, Pages
+from synchronizer_server.http.application import Handler, Pages
 from synchronizer_server.http.facts import Sources
 
 logger = logging.getLogger(__name__)
+
+MAX_CONNECTIONS: Final = 128
+"""Limit on open connections; further ones are closed without a response."""
+REQUEST_S: Final = 30.0
+"""Deadline for a request and its response, except for event streams."""
 
 _SEND_BUFFER_BYTES: Final = 256 * 1024
 """Kernel buffer size for a viewer that stops reading."""
@@ -61,19 +61,11 @@ class StatusPage:
         *,
         is_serving: Callable[[], bool],
         insecure: bool = False,
-        limits: Limits = DEFAULT_LIMITS,
     ) -> None:
         require_secure(address, insecure=insecure, instead=INSECURE_HTTP_HINT)
-        self._limits = limits
         self._socket = _listen(parse_address(address))
         self.address = Address(*self._socket.getsockname()[:2])
-        self.pages = Pages(
-            sources,
-            parse_address(address),
-            is_serving=is_serving,
-            on_stream=self._on_stream,
-            limits=limits,
-        )
+        self.pages = Pages(sources, parse_address(address), is_serving, self._on_stream)
         self._is_private = not insecure
         hosts = (parse_address(x).host for x in (address, sources.address))
         self._names = {x.lower() for x in (*hosts, socket.gethostname())}
@@ -107,10 +99,8 @@ class StatusPage:
             self._server.close()
             await self._runner.cleanup()
         self._socket.close()
-        for timer in self._open.values():
-            if timer is not None:
-                timer.cancel()
-        self._open.clear()
+        for handler in list(self._open):
+            self._forget(handler)
 
     @web.middleware
     async def _admit(self, request: web.Request, handler: Handler) -> web.StreamResponse:
@@ -140,9 +130,7 @@ class StatusPage:
         if server is None or not self._has_room():
             return _Refusal()
         handler = _Connection(server, self._forget)
-        timer = asyncio.get_running_loop().call_later(
-            self._limits.request_s, self._cut_off, handler
-        )
+        timer = asyncio.get_running_loop().call_later(REQUEST_S, self._cut_off, handler)
         self._open[handler] = timer
         return handler
 
@@ -152,7 +140,7 @@ class StatusPage:
         Idle connections therefore cannot lock out other clients: a real request is answered before
         it becomes the oldest.
         """
-        if len(self._open) < self._limits.max_connections:
+        if len(self._open) < MAX_CONNECTIONS:
             return True
         passing = (x for x, timer in self._open.items() if timer is not None and x.transport)
         oldest = next(passing, None)
@@ -202,16 +190,13 @@ def _listen(address: Address) -> socket.socket:
     Raises:
         UsageError: PORT_IN_USE.
     """
-    with contextlib.ExitStack() as stack:
-        try:
-            kind = socket.SOCK_STREAM
-            (family, *_, where), *_ = socket.getaddrinfo(*address, type=kind)
-            listening = stack.enter_context(socket.socket(family, kind))
-            listening.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            listening.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _SEND_BUFFER_BYTES)
-            listening.bind(where)
-            listening.listen(_BACKLOG)
-        except OSError as error:
-            raise not_bound(address) from error
-        stack.pop_all()
+    try:
+        (family, *_, where), *_ = socket.getaddrinfo(*address, type=socket.SOCK_STREAM)
+        is_dual = family == socket.AF_INET6 and socket.has_dualstack_ipv6()
+        listening = socket.create_server(
+            where, family=family, backlog=_BACKLOG, dualstack_ipv6=is_dual
+        )
+    except OSError as error:
+        raise not_bound(address) from error
+    listening.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _SEND_BUFFER_BYTES)
     return listening

@@ -4,10 +4,11 @@ No values are stored here, so metrics, ``diloco status`` and the report always a
 exports only its own state.
 """
 
+import asyncio
 import math
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, field
+from functools import partial
 from types import SimpleNamespace
 from typing import Final
 
@@ -15,17 +16,13 @@ from prometheus_client import ProcessCollector
 from prometheus_client.exposition import generate_latest
 
 from decoupled_diloco.errors import Reason
-from decoupled_diloco.security.credentials import PLAINTEXT, Security
 from decoupled_diloco.telemetry.metrics import Sheet
 from decoupled_diloco.v1 import admin_pb2 as pb
-from synchronizer_server.core.effects import Outcome
 from synchronizer_server.core.health.verdict import STORE_HANGS
 from synchronizer_server.core.roster import LearnerState
 from synchronizer_server.leader.engine import Engine
 from synchronizer_server.node.node import Node
 from synchronizer_server.rpc.access import RULES
-from synchronizer_server.rpc.refusals import Refusals
-from synchronizer_server.stats.loop_delay import LoopDelay
 from synchronizer_server.stats.metric_table import (
     CERTIFICATES,
     FORGOTTEN_S,
@@ -36,7 +33,7 @@ from synchronizer_server.stats.metric_table import (
 from synchronizer_server.stats.run_warnings import RunWarnings
 from synchronizer_server.stats.timings import Baseline
 
-_CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
+CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 STATES: Final = ("starting", "seeding", "running", "draining", "complete", "following")
 """The states of a synchronizer; see ``GetStatusResponse.state``."""
 
@@ -47,90 +44,65 @@ _NEVER_REFUSED: Final = {
 }
 """Series that start at 0, so that Prometheus sees the first refusal as an increase."""
 
+DELAY_INTERVAL_S: Final = 0.25
+"""Each sample wakes the process, which costs an idle one as much as a learner's report."""
+
+_DELAY_BUCKETS_S: Final = (
+    *(0.001, 0.002, 0.003, 0.005, 0.0075, 0.01, 0.015, 0.02, 0.03, 0.05, 0.075),
+    *(0.1, 0.15, 0.2, 0.3, 0.5, 0.75, 1.0, 2.0, 5.0),
+)
+
 _HAS_LEFT: Final = frozenset(str(x) for x in LearnerState if x.has_left)
-
-Exposition = tuple[bytes, str]
-"""Body and content type of the response to a scrape."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ProcessView:
-    """What the metrics and the status page read from their process, in any of its roles.
-
-    Attributes:
-        run_id: the run; empty before it is known.
-        status: returns the status of this process in any role.
-        engine: returns the leader's engine, also during shutdown; None if nothing is served.
-        lease_store_answers: returns whether the lease store answers; None without one.
-        why_not_ready: returns why this process can neither lead nor take over; empty if it can.
-        store_hang: describes a job of its store that hangs; empty if none does.
-        leader_page_port: returns the port of the leader's page on a standby; 0 if it is unknown.
-        loop_delay: the event loop's delay; None if it is not measured.
-        security: supplies the certificates whose expiry is exported.
-    """
-
-    run_id: str = ""
-    status: Callable[[], pb.GetStatusResponse] = pb.GetStatusResponse
-    engine: Callable[[], Engine | None] = lambda: None
-    lease_store_answers: Callable[[], bool | None] = lambda: None
-    why_not_ready: Callable[[], str] = lambda: ""
-    store_hang: Callable[[], str] = lambda: ""
-    leader_page_port: Callable[[], int] = lambda: 0
-    refusals: Refusals = field(default_factory=Refusals)
-    loop_delay: LoopDelay | None = None
-    security: Security = PLAINTEXT
-
-
-def view_of(node: Node, run_id: str, loop_delay: LoopDelay | None = None) -> ProcessView:
-    """Returns the view of a process, valid across role changes."""
-    board = node.board
-    election = node.election
-    return ProcessView(
-        run_id=run_id,
-        status=board.status,
-        engine=lambda: None if board.leading is None else board.leading.engine,
-        lease_store_answers=lambda: (
-            None if election is None else election.leadership.lease_store_answers
-        ),
-        why_not_ready=node.why_not_ready,
-        store_hang=node.resources.store_hang,
-        leader_page_port=node.leader_page_port,
-        refusals=node.resources.refusals,
-        loop_delay=loop_delay,
-        security=node.resources.security,
-    )
 
 
 class Metrics:
-    """The metrics of one synchronizer, plus standard process metrics (memory, CPU, files)."""
+    """The metrics of one synchronizer, plus standard process metrics (memory, CPU, files).
 
-    def __init__(self, view: ProcessView) -> None:
-        self._view = view
+    Args:
+        node: the process, in any of its roles.
+
+    Attributes:
+        loop_delay: the event loop's delays, while `measure_loop_delay` runs.
+    """
+
+    def __init__(self, node: Node, run_id: str) -> None:
+        self._node = node
+        self._run_id = run_id
+        self.loop_delay = LOOP_DELAY.histogram(_DELAY_BUCKETS_S)
         self._process = ProcessCollector(registry=None)
         self._shown: frozenset[str] = frozenset()
 
-    def collect(self) -> Callable[[], Exposition]:
+    async def measure_loop_delay(self) -> None:
+        """Samples how late the event loop wakes a sleeping task, until cancelled.
+
+        Every stream suffers that delay when the loop is blocked.
+        """
+        loop = asyncio.get_running_loop()
+        while True:
+            due = loop.time() + DELAY_INTERVAL_S
+            await asyncio.sleep(DELAY_INTERVAL_S)
+            self.loop_delay.observe(max(loop.time() - due, 0.0))
+
+    def collect(self) -> Callable[[], bytes]:
         """Collects the current values. Call it in the synchronizer's event loop.
 
         Returns:
             A function that renders the response. It may run in a thread, but only one at a time.
         """
-        view = self._view
+        node = self._node
+        refusals = node.resources.refusals
         sheet = Sheet(TABLE)
         sheet.build_info("synchronizer")
-        if view.run_id:
-            sheet.put("diloco_run_info", 1, run_id=view.run_id)
-        answers = view.lease_store_answers()
-        if answers is not None:
-            sheet.put("diloco_lease_keeper_up", answers)
-        for (method, reason), number in {**_NEVER_REFUSED, **view.refusals.calls}.items():
+        sheet.put("diloco_run_info", 1, run_id=self._run_id)
+        if node.election is not None:
+            sheet.put("diloco_lease_keeper_up", node.election.leadership.lease_store_answers)
+        for (method, reason), number in {**_NEVER_REFUSED, **refusals.calls}.items():
             sheet.put("diloco_refused_calls_total", number, method=method, reason=reason)
-        sheet.put("diloco_delayed_messages_total", view.refusals.num_delayed)
-        if view.loop_delay is not None:
-            sheet.histogram(LOOP_DELAY.name, view.loop_delay.histogram)
-        CERTIFICATES.put(sheet, view.security.look())
-        status = view.status()
-        engine = view.engine()
+        sheet.put("diloco_delayed_messages_total", refusals.num_delayed)
+        sheet.histogram(LOOP_DELAY.name, self.loop_delay)
+        CERTIFICATES.put(sheet, node.resources.security.look())
+        status = node.board.status()
+        engine = None if node.board.leading is None else node.board.leading.engine
         before = Baseline()
         if engine is not None:
             before = engine.timings.before
@@ -139,19 +111,18 @@ class Metrics:
             sheet.put("diloco_store_up", not is_down)
         sheet.put("diloco_leader", engine is not None and not engine.closed)
 
-        def finish() -> Exposition:
+        def finish() -> bytes:
             _put_process(sheet, status)
             _put_shards(sheet, status.shards)
             if status.role == "leading":
                 _put_rounds(sheet, status, before)
-                _put_curves(sheet, status.curves)
                 _put_learners(sheet, status, before)
                 self._put_shown(sheet, status.learners, before)
                 _put_replication(sheet, status)
                 _put_sites(sheet, status.sites)
                 _put_data(sheet, status.data, before)
             collected = SimpleNamespace(collect=sheet.families)
-            return generate_latest(collected) + generate_latest(self._process), _CONTENT_TYPE
+            return generate_latest(collected) + generate_latest(self._process)
 
         return finish
 
@@ -184,49 +155,40 @@ def _put_process(sheet: Sheet, status: pb.GetStatusResponse) -> None:
     if status.role == "leading" or status.record_term:
         sheet.put("diloco_global_step", status.global_step)
         sheet.put("diloco_global_step_target", status.total_global_steps)
-    if status.role == "leading":
-        sheet.put("diloco_run_tokens", status.num_tokens)
-        sheet.put("diloco_run_tokens_target", status.total_tokens)
     for version in status.versions:
         step = version.version.global_step
         sheet.put("diloco_fragment_version", step, fragment=str(version.fragment))
-    longest: dict[tuple[str, str], float] = {}
-    number: Counter[tuple[str, str]] = Counter()
+    waits_s = defaultdict(list)
     for wait in status.waits:
-        kind = wait.subject.partition(" ")[0], wait.reason
-        longest[kind] = max(longest.get(kind, 0.0), wait.seconds)
-        number[kind] += 1
-    for (subject, reason), seconds in longest.items():
-        sheet.put("diloco_waits", number[subject, reason], subject=subject, reason=reason)
-        sheet.put("diloco_wait_seconds", seconds, subject=subject, reason=reason)
+        waits_s[wait.subject.partition(" ")[0], wait.reason].append(wait.seconds)
+    for (subject, reason), times_s in waits_s.items():
+        sheet.put("diloco_waits", len(times_s), subject=subject, reason=reason)
+        sheet.put("diloco_wait_seconds", max(0.0, *times_s), subject=subject, reason=reason)
 
 
 def _put_shards(sheet: Sheet, shards: Sequence[pb.ShardStatus]) -> None:
     sheet.put("diloco_shards", len(shards))
     for number, shard in enumerate(shards):
-        name = str(number)
+        put = partial(sheet.put, shard=str(number))
         info = shard.info
-        is_up = shard.connected and not shard.reason
-        sheet.put("diloco_shard_up", is_up, shard=name, address=shard.address)
-        sheet.put("diloco_shard_slowdown", shard.slowdown, shard=name, address=shard.address)
-        sheet.put(
-            "diloco_shard_stalled_seconds", shard.stalled_seconds, shard=name, address=shard.address
-        )
-        sheet.put("diloco_shard_parameters", shard.num_parameters, shard=name)
-        sheet.put("diloco_shard_rounds_total", shard.num_rounds, shard=name)
-        sheet.put("diloco_shard_relayed_total", shard.num_relayed, shard=name)
+        put("diloco_shard_up", shard.connected and not shard.reason, address=shard.address)
+        put("diloco_shard_slowdown", shard.slowdown, address=shard.address)
+        put("diloco_shard_stalled_seconds", shard.stalled_seconds, address=shard.address)
+        put("diloco_shard_parameters", shard.num_parameters)
+        put("diloco_shard_rounds_total", shard.num_rounds)
+        put("diloco_shard_relayed_total", shard.num_relayed)
         if not shard.connected:
             continue  # its last report is out of date
-        sheet.put("diloco_shard_cpu_seconds_total", info.cpu_seconds, shard=name)
+        put("diloco_shard_cpu_seconds_total", info.cpu_seconds)
         if info.memory_bytes:
-            sheet.put("diloco_shard_memory_bytes", info.memory_bytes, shard=name)
+            put("diloco_shard_memory_bytes", info.memory_bytes)
         if info.memory_limit_bytes:
-            sheet.put("diloco_shard_memory_limit_bytes", info.memory_limit_bytes, shard=name)
+            put("diloco_shard_memory_limit_bytes", info.memory_limit_bytes)
         if info.HasField("disk_free_bytes"):
-            sheet.put("diloco_shard_disk_free_bytes", info.disk_free_bytes, shard=name)
-        legs = {"push": info.bytes_up, "update": info.bytes_down, "copy": info.bytes_copied}
-        for leg, num_bytes in legs.items():
-            sheet.put("diloco_shard_transfer_bytes_total", num_bytes, shard=name, leg=leg)
+            put("diloco_shard_disk_free_bytes", info.disk_free_bytes)
+        put("diloco_shard_transfer_bytes_total", info.bytes_up, leg="push")
+        put("diloco_shard_transfer_bytes_total", info.bytes_down, leg="update")
+        put("diloco_shard_transfer_bytes_total", info.bytes_copied, leg="copy")
 
 
 def _put_rounds(sheet: Sheet, status: pb.GetStatusResponse, before: Baseline) -> None:
@@ -241,17 +203,13 @@ def _put_rounds(sheet: Sheet, status: pb.GetStatusResponse, before: Baseline) ->
     merged = max(totals.tokens_merged - sum(before.merged.values()), 0)
     sheet.put("diloco_merged_tokens_total", merged)
     sheet.put("diloco_quorum", status.quorum)
-    for part, seconds in (
-        ("step", pace.step_seconds),
-        ("quorum", pace.quorum_seconds),
-        ("sync", pace.sync_seconds),
-        ("grace", pace.grace_seconds),
-    ):
-        sheet.put("diloco_pace_seconds", seconds, part=part)
-
-
-def _put_curves(sheet: Sheet, curves: pb.Curves) -> None:
-    for curve in curves.evaluations:
+    sheet.put("diloco_run_tokens", status.num_tokens)
+    sheet.put("diloco_run_tokens_target", status.total_tokens)
+    sheet.put("diloco_pace_seconds", pace.step_seconds, part="step")
+    sheet.put("diloco_pace_seconds", pace.quorum_seconds, part="quorum")
+    sheet.put("diloco_pace_seconds", pace.sync_seconds, part="sync")
+    sheet.put("diloco_pace_seconds", pace.grace_seconds, part="grace")
+    for curve in status.curves.evaluations:
         newest = curve.points[-1]
         sheet.put("diloco_evaluation", newest.value, figure=curve.name)
         sheet.put("diloco_evaluation_global_step", newest.global_step, figure=curve.name)
@@ -269,38 +227,27 @@ def _put_learners(sheet: Sheet, status: pb.GetStatusResponse, before: Baseline) 
 
 def _put_learner(sheet: Sheet, learner: pb.LearnerStatus, before: Baseline) -> None:
     name = learner.learner_id
-    for metric, value in (
-        ("diloco_heartbeat_age_seconds", learner.heard_seconds_ago),
-        ("diloco_versions_behind", learner.versions_behind),
-        ("diloco_reported_step", learner.local_step),
-        ("diloco_reported_tokens_per_second", learner.tokens_per_second),
-        (
-            "diloco_reported_tokens_total",
-            learner.tokens_processed - before.reported.get(name, 0),
-        ),
-        ("diloco_contributed_tokens_total", learner.tokens_merged - before.merged.get(name, 0)),
-        ("diloco_quarantined", bool(learner.quarantine)),
-        ("diloco_stalled", learner.stalled_seconds > 0),
-    ):
-        sheet.put(metric, value, learner=name)
+    put = partial(sheet.put, learner=name)
+    put("diloco_heartbeat_age_seconds", learner.heard_seconds_ago)
+    put("diloco_versions_behind", learner.versions_behind)
+    put("diloco_reported_step", learner.local_step)
+    put("diloco_reported_tokens_per_second", learner.tokens_per_second)
+    put("diloco_reported_tokens_total", learner.tokens_processed - before.reported.get(name, 0))
+    put("diloco_contributed_tokens_total", learner.tokens_merged - before.merged.get(name, 0))
+    put("diloco_quarantined", bool(learner.quarantine))
+    put("diloco_stalled", learner.stalled_seconds > 0)
     share = learner.merged_share if learner.HasField("merged_share") else math.nan
-    sheet.put("diloco_merged_ratio", share, learner=name)
-    for fate, num_tokens in (
-        ("merged", learner.tokens_merged),
-        ("overwritten", learner.tokens_overwritten),
-        ("discarded", learner.tokens_discarded),
-    ):
-        sheet.put("diloco_work_tokens", num_tokens, learner=name, fate=fate)
+    put("diloco_merged_ratio", share)
+    put("diloco_work_tokens", learner.tokens_merged, fate="merged")
+    put("diloco_work_tokens", learner.tokens_overwritten, fate="overwritten")
+    put("diloco_work_tokens", learner.tokens_discarded, fate="discarded")
     if learner.HasField("loss"):
-        sheet.put("diloco_reported_loss", learner.loss, learner=name)
-    for outcome, number in (
-        (Outcome.ACCEPTED, learner.accepted),
-        (Outcome.DROPPED, learner.dropped),
-        (Outcome.REFUSED, learner.refused),
-    ):
-        sheet.put("diloco_answered_pushes_total", number, learner=name, outcome=str(outcome))
-    for leg, num_bytes in (("push", learner.bytes_up), ("update", learner.bytes_down)):
-        sheet.put("diloco_exchanged_bytes_total", num_bytes, learner=name, leg=leg)
+        put("diloco_reported_loss", learner.loss)
+    put("diloco_answered_pushes_total", learner.accepted, outcome="accepted")
+    put("diloco_answered_pushes_total", learner.dropped, outcome="dropped")
+    put("diloco_answered_pushes_total", learner.refused, outcome="refused")
+    put("diloco_exchanged_bytes_total", learner.bytes_up, leg="push")
+    put("diloco_exchanged_bytes_total", learner.bytes_down, leg="update")
 
 
 def _put_sites(sheet: Sheet, sites: Sequence[pb.SiteStatus]) -> None:

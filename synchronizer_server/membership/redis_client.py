@@ -20,7 +20,6 @@ from redis import exceptions as redis_errors
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.rpc.channel import Address, parse_address
 from decoupled_diloco.values.versions import Incarnation
-from synchronizer_server.membership.lease_base import NotReplicatedError
 from synchronizer_server.membership.redis_address import RedisAddress, parse_redis_address
 from synchronizer_server.membership.redis_connections import Command, Connection, Connections
 from synchronizer_server.membership.redis_credentials import RedisFiles, watch_credentials
@@ -58,6 +57,30 @@ _CODES: Final = {
     redis_errors.ReadOnlyError: "READONLY",
     redis_errors.NoScriptError: "NOSCRIPT",
 }
+
+
+class NotReplicatedError(DilocoError):
+    """The primary executed a call, but too few replicas acknowledged it in time.
+
+    A failover of the lease store may undo the call, so callers treat it as unanswered.
+
+    Args:
+        where: address of the lease store.
+        count: replicas that acknowledged.
+        wanted: replicas that had to.
+
+    Attributes:
+        shortfall: the two numbers as a phrase.
+    """
+
+    def __init__(self, where: str, count: int, wanted: int) -> None:
+        self.shortfall = f"{count} of {wanted} required replicas acknowledged in time"
+        super().__init__(
+            Reason.MEMBERSHIP_UNAVAILABLE,
+            f"Redis at {where} cannot be used ({self.shortfall}); check that its replicas run and "
+            "reach the primary, and see redis_min_replicas",
+            address=where,
+        )
 
 
 class PrimaryLocator:
@@ -265,8 +288,7 @@ class RedisClient:
         Raises:
             DilocoError: ``MALFORMED``.
         """
-        term = self.number(key, value, at_least=1)
-        if term > MAX_TERM:
+        if (term := self.number(key, value, at_least=1)) > MAX_TERM:
             raise self.malformed(key, value)
         return term
 
@@ -276,11 +298,9 @@ class RedisClient:
         Raises:
             DilocoError: ``MALFORMED``.
         """
-        try:
-            if isinstance(value, bytes):
+        if isinstance(value, bytes):
+            with contextlib.suppress(UnicodeDecodeError):
                 return value.decode()
-        except UnicodeDecodeError:
-            pass
         raise self.malformed(key, value)
 
     def incarnation(self, value: object) -> Incarnation:

@@ -1,13 +1,15 @@
-"""The leader lease in Redis."""
+"""The lease store: the leader lease in Redis."""
 
 import json
 import re
 import time
 from collections.abc import Collection
+from dataclasses import dataclass, field
 from typing import Final
 
+import msgspec
+
 from decoupled_diloco.rpc.claims import Claim
-from synchronizer_server.membership.lease_base import LeaseView
 from synchronizer_server.membership.redis_client import MAX_EXACT, RedisClient
 from synchronizer_server.membership.scripts import TERM
 
@@ -151,8 +153,38 @@ RELEASE: Final = _CLAIM + "if mine then redis.call('DEL', KEYS[1]) end return 0"
 """ARGV: claim."""
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LeaseView:
+    """The lease store's state for one group of one run.
+
+    Attributes:
+        holder: claim of the current lease holder; None if the lease is free.
+        address: the holder's address; empty without a holder.
+        remaining_s: seconds until the lease expires, by the store's clock; 0 without a holder.
+        term: highest term that the lease store knows; 0 for none.
+        in_sync: IDs of the stores that can take over without losing a round. None if the lease
+            store has no state for this run: the run is new, or the lease store was emptied.
+        uptime_s: the least time for which the server that answered has been running, seconds.
+    """
+
+    holder: Claim | None
+    address: str
+    remaining_s: float
+    term: int
+    in_sync: frozenset[str] | None
+    uptime_s: float = field(default=0.0, compare=False)
+
+
 class RedisLease:
-    """A ``LeaseStore`` in Redis. Leases expire by Redis's clock."""
+    """The leader lease, term and in-sync set of one run. Leases expire by Redis's clock.
+
+    Every call is atomic and may raise ``DilocoError``: ``MEMBERSHIP_UNAVAILABLE`` if the lease
+    store does not answer (the call may still have taken effect), or ``MALFORMED`` if it holds
+    invalid data. The lease store does not verify signatures; its readers do.
+
+    A lease store with replicas returns only state that a replica holds too, and otherwise raises
+    `NotReplicatedError`. This includes `read`, from which a candidate may learn of its own grant.
+    """
 
     def __init__(self, client: RedisClient) -> None:
         self._client = client
@@ -161,14 +193,29 @@ class RedisLease:
         self._server_met_at = 0.0
 
     async def read(self) -> LeaseView:
-        """See ``LeaseStore.read``."""
+        """Returns the current state."""
         return self._view(await self._run(READ))
 
     async def acquire(
         self, claim: Claim, *, address: str, timeout_s: float, standby_id: str,
         surveyed_term: int | None = None,
     ) -> LeaseView:  # fmt: skip
-        """See ``LeaseStore.acquire``."""
+        """Acquires the lease if the candidate is eligible.
+
+        The lease must be free and ``claim.term`` must exceed the stored term, which it replaces.
+        Repeating the call with the claim that holds the lease renews it.
+
+        Without ``surveyed_term``, ``standby_id`` must be in ``in_sync``. The set stays, as revision
+        0 of the new term, so another listed store can lead if the new holder fails to begin. The
+        holder may have rounds that the others lack, so it must call ``set_in_sync`` before it
+        serves them.
+
+        With ``surveyed_term``, the candidate has compared its store with every peer's instead. The
+        stored term must still be that one (0 for none), and the set becomes ``standby_id`` alone.
+
+        Returns:
+            The state afterwards. The lease was acquired if ``holder == claim``.
+        """
         args = [*self._claimed(claim), address, _milliseconds(timeout_s), standby_id]
         args.append("" if surveyed_term is None else surveyed_term)
         return self._view(await self._run(ACQUIRE, *args))
@@ -177,7 +224,24 @@ class RedisLease:
         self, claim: Claim, *, address: str, timeout_s: float, in_sync: Collection[str],
         revision: int, deposes: bool = False,
     ) -> LeaseView:  # fmt: skip
-        """See ``LeaseStore.renew``."""
+        """Extends the lease, or takes it again if it expired and is still free.
+
+        If the lease store was emptied or rolled back to an earlier term or revision, the call also
+        rewrites ``term`` and ``in_sync``. A renewed lease therefore proves that the set is current.
+        It changes nothing if another claim holds the lease or the stored term is higher.
+
+        Args:
+            claim: the leader's claim.
+            address: the leader's address.
+            timeout_s: seconds from now until the lease expires.
+            in_sync: the set to write if the state must be rewritten.
+            revision: revision of the newest ``set_in_sync`` that was sent, so that a delayed
+                earlier one cannot overwrite the rewritten set.
+            deposes: also take the lease from a holder of a lower term, for a forced promotion.
+
+        Returns:
+            The state afterwards. The lease is held if ``holder == claim``.
+        """
         assert 0 <= revision <= MAX_EXACT, f"revision {revision}"
         args = [*self._claimed(claim), address, _milliseconds(timeout_s)]
         args += [_listed(in_sync), revision, "depose" if deposes else ""]
@@ -186,13 +250,18 @@ class RedisLease:
     async def set_in_sync(
         self, claim: Claim, standby_ids: Collection[str], *, revision: int
     ) -> bool:
-        """See ``LeaseStore.set_in_sync``."""
+        """Writes the in-sync set, and the term too if the lease store was emptied.
+
+        Returns False and changes nothing if ``claim.term`` is not the stored term, another claim
+        holds the lease, or a higher ``revision`` was already written in this term. A delayed write
+        therefore cannot undo a later one.
+        """
         assert 1 <= revision <= MAX_EXACT, f"revision {revision}"
         args = [*self._claimed(claim), "", 0, _listed(standby_ids), revision]
         return await self._run(SET_IN_SYNC, *args) == 1
 
     async def release(self, claim: Claim) -> None:
-        """See ``LeaseStore.release``."""
+        """Releases the lease if this claim holds it. The term and the in-sync set remain."""
         await self._run(RELEASE, *self._claimed(claim))
 
     async def _run(self, script: str, *args: str | int) -> object:
@@ -258,18 +327,12 @@ class RedisLease:
         return claim, address, held[5] / 1e3
 
     def _ids(self, value: object) -> frozenset[str] | None:
-        if value is None:
-            return None
-        text = self._client.text("in_sync", value)
-        if text == FORGOTTEN:
+        if value is None or (text := self._client.text("in_sync", value)) == FORGOTTEN:
             return None
         try:
-            ids = json.loads(text)
-        except ValueError, RecursionError:
+            return msgspec.json.decode(text, type=frozenset[str])
+        except msgspec.DecodeError:
             raise self._client.malformed("in_sync", text) from None
-        if not isinstance(ids, list) or not all(isinstance(store_id, str) for store_id in ids):
-            raise self._client.malformed("in_sync", text)
-        return frozenset(ids)
 
 
 def _milliseconds(timeout_s: float) -> int:

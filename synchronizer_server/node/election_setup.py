@@ -6,7 +6,7 @@ from decoupled_diloco.rpc.claims import Claim
 from synchronizer_server.election.leadership import Candidate, Election, Leadership
 from synchronizer_server.election.peers import PeerClient
 from synchronizer_server.leader.dependencies import Resources
-from synchronizer_server.membership.lease_base import LeaseStore
+from synchronizer_server.membership.redis_lease import RedisLease
 from synchronizer_server.runner import Runner
 from synchronizer_server.store.identity import StoreIdentity
 
@@ -14,7 +14,7 @@ from synchronizer_server.store.identity import StoreIdentity
 def new_election(
     candidate: Candidate,
     *,
-    lease_store: LeaseStore,
+    lease_store: RedisLease,
     identity: StoreIdentity,
     peers: Sequence[str],
     resources: Resources,

@@ -11,7 +11,7 @@ from decoupled_diloco.rpc.reachability import is_set_within
 from synchronizer_server.core import replication
 from synchronizer_server.core.replication import ReplicationCore
 from synchronizer_server.election.leadership import Election
-from synchronizer_server.membership.lease_base import LeaseView
+from synchronizer_server.membership.redis_lease import LeaseView
 from synchronizer_server.runner import Runner
 from synchronizer_server.store.identity import Copies
 

@@ -45,7 +45,8 @@ LOOP_DELAY: Final = _histogram(
 )
 CERTIFICATES: Final = ValidityMetrics(PREFIX)
 
-_PROCESS: Final = (
+TABLE: Final[tuple[MetricSpec, ...]] = (
+    # The process
     BUILD_INFO,
     gauge("diloco_run_info", "Always 1; the run is in the label.", "run_id"),
     gauge("diloco_run_state", "1 for the synchronizer's current state, 0 for the others.", "state"),
@@ -70,9 +71,7 @@ _PROCESS: Final = (
         "reason",
     ),
     gauge("diloco_wait_seconds", "Duration of the longest current wait.", "subject", "reason"),
-)
-
-_ROUNDS: Final = (
+    # Rounds
     gauge("diloco_global_step", "Last committed global step; on a standby, the last persisted."),
     gauge("diloco_global_step_target", "Total global steps of the run; 0 if unlimited."),
     gauge("diloco_run_tokens", "Tokens trained in the whole run, including a branch's parent."),
@@ -112,9 +111,7 @@ _ROUNDS: Final = (
         "part",
     ),
     *DURATIONS,
-)
-
-_TRAFFIC: Final = (
+    # Traffic
     counter(
         "diloco_pushes_total",
         "Pushes answered: accepted, dropped (late, stale, not ready) or refused (invalid).",
@@ -142,9 +139,7 @@ _TRAFFIC: Final = (
         "reason",
     ),
     counter("diloco_delayed_messages_total", "Messages and calls delayed by the peer rate limit."),
-)
-
-_LEARNERS: Final = (
+    # Learners
     gauge("diloco_learners", "Learners by state, including dead ones.", "state"),
     gauge("diloco_quarantined_learners", "Learners in quarantine, which rounds leave out."),
     counter("diloco_tokens_total", "Tokens that learners reported."),
@@ -173,9 +168,7 @@ _LEARNERS: Final = (
     ),
     gauge("diloco_quarantined", "1 while a learner is in quarantine.", "learner"),
     gauge("diloco_stalled", "1 while a learner sends heartbeats but no steps.", "learner"),
-)
-
-_SAFETY: Final = (
+    # Warnings, standbys, snapshots and data
     counter("diloco_warnings_total", "Warnings of the run in this term.", "reason"),
     gauge("diloco_warning_age_seconds", "Time since the newest warning.", "reason"),
     gauge(
@@ -214,9 +207,7 @@ _SAFETY: Final = (
     gauge("diloco_data_samples", "Samples of this epoch: free or leased.", "state"),
     counter("diloco_data_merged_total", "Samples that are merged into the model."),
     counter("diloco_data_returned_total", "Samples reclaimed after a death or discarded work."),
-)
-
-_SHARDS: Final = (
+    # Shards
     gauge("diloco_shards", "Shards of this synchronizer; 0 if it holds the model itself."),
     gauge(
         "diloco_shard_up",
@@ -251,9 +242,7 @@ _SHARDS: Final = (
         "shard",
         "leg",
     ),
-)
-
-_SITES: Final = (
+    # Sites
     gauge("diloco_site_learners", "Learners that name a site.", "site"),
     gauge("diloco_site_relayed", "1 while a site's relays serve.", "site"),
     counter("diloco_site_sums_total", "Sums that a site's relays sent in place of pushes.", "site"),
@@ -263,14 +252,4 @@ _SITES: Final = (
         "site",
         "leg",
     ),
-)
-
-TABLE: Final[tuple[MetricSpec, ...]] = (
-    *_PROCESS,
-    *_ROUNDS,
-    *_TRAFFIC,
-    *_LEARNERS,
-    *_SAFETY,
-    *_SHARDS,
-    *_SITES,
 )

@@ -11,7 +11,7 @@ from types import MethodType
 from typing import Any, Final
 
 from decoupled_diloco.errors import DilocoError, Reason
-from synchronizer_server.membership.lease_base import NotReplicatedError
+from synchronizer_server.membership.redis_client import NotReplicatedError
 from tests.simulation.harness.loop import Process, ProcessLoop, complete
 from tests.simulation.harness.memory_lease import MemoryLease, MemoryLeaseServer
 from tests.simulation.harness.memory_membership import MemoryMembership

@@ -5,7 +5,7 @@ from collections.abc import Collection
 from dataclasses import dataclass
 
 from decoupled_diloco.rpc.claims import Claim
-from synchronizer_server.membership.lease_base import LeaseView
+from synchronizer_server.membership.redis_lease import LeaseView
 from tests.simulation.harness.memory_membership import MembershipData
 
 
@@ -56,20 +56,20 @@ class MemoryLeaseServer(MembershipData):
 
 
 class MemoryLease:
-    """A ``LeaseStore`` in memory. Each candidate has its own, connected to a shared server."""
+    """A ``RedisLease`` in memory. Each candidate has its own, connected to a shared server."""
 
     def __init__(self, server: MemoryLeaseServer) -> None:
         self.server = server
 
     async def read(self) -> LeaseView:
-        """See ``LeaseStore.read``."""
+        """See ``RedisLease.read``."""
         return _view(self.server)
 
     async def acquire(
         self, claim: Claim, *, address: str, timeout_s: float, standby_id: str,
         surveyed_term: int | None = None,
     ) -> LeaseView:  # fmt: skip
-        """See ``LeaseStore.acquire``."""
+        """See ``RedisLease.acquire``."""
         server = self.server
         held = server.held()
         if held is not None and held.claim == claim and server.term <= claim.term:
@@ -87,7 +87,7 @@ class MemoryLease:
         self, claim: Claim, *, address: str, timeout_s: float, in_sync: Collection[str],
         revision: int, deposes: bool = False,
     ) -> LeaseView:  # fmt: skip
-        """See ``LeaseStore.renew``."""
+        """See ``RedisLease.renew``."""
         server = self.server
         if _is_free_for(server, claim, deposes=deposes) and server.term <= claim.term:
             _take(server, claim, address, timeout_s)
@@ -98,7 +98,7 @@ class MemoryLease:
     async def set_in_sync(
         self, claim: Claim, standby_ids: Collection[str], *, revision: int
     ) -> bool:
-        """See ``LeaseStore.set_in_sync``."""
+        """See ``RedisLease.set_in_sync``."""
         server = self.server
         is_new = server.in_sync is None and server.term < claim.term
         if not _is_free_for(server, claim) or (not is_new and server.term != claim.term):
@@ -109,7 +109,7 @@ class MemoryLease:
         return True
 
     async def release(self, claim: Claim) -> None:
-        """See ``LeaseStore.release``."""
+        """See ``RedisLease.release``."""
         server = self.server
         held = server.held()
         if held is not None and held.claim == claim:

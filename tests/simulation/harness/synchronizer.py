@@ -19,7 +19,7 @@ from synchronizer_server.fragments.updates import Update
 from synchronizer_server.leader.dependencies import Resources
 from synchronizer_server.leader.engine import Engine
 from synchronizer_server.membership.base import Membership
-from synchronizer_server.membership.lease_base import LeaseStore
+from synchronizer_server.membership.redis_lease import RedisLease
 from synchronizer_server.node.election_setup import new_election
 from synchronizer_server.node.node import Node
 from synchronizer_server.node.restore import LATEST, RestoreResult
@@ -232,7 +232,7 @@ class SimulatedSynchronizer(Machine):
                 key=_KEY,
                 timeout_s=environment.settings.lease_timeout_s,
             ),
-            lease_store=cast("LeaseStore", lease_store),
+            lease_store=cast("RedisLease", lease_store),
             identity=self.identity,
             peers=self._peers,
             resources=resources,

@@ -11,10 +11,9 @@ import redis as redis_client
 from decoupled_diloco.rpc.claims import Claim
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.membership.base import Member, Membership
-from synchronizer_server.membership.lease_base import LeaseStore, LeaseView
 from synchronizer_server.membership.redis import RedisMembership
 from synchronizer_server.membership.redis_client import RedisClient
-from synchronizer_server.membership.redis_lease import RedisLease
+from synchronizer_server.membership.redis_lease import LeaseView, RedisLease
 from tests.simulation.harness.memory_lease import MemoryLease, MemoryLeaseServer
 from tests.simulation.harness.memory_membership import MemoryMembership
 from tests.support.synchronizer.redis_server import RedisServer
@@ -33,7 +32,7 @@ class InMemoryBackend:
     def membership(self) -> Membership:
         return MemoryMembership(server=self.server)
 
-    def lease(self) -> LeaseStore:
+    def lease(self) -> RedisLease:
         return MemoryLease(self.server)
 
     def empty(self) -> None:
@@ -108,7 +107,7 @@ def claim_of(lease_store: LeaseStoreFixture, term: int, leader_id: str = "a") ->
 
 
 async def take(
-    lease: LeaseStore, claim: Claim, *, timeout_s: float = LONG_S, standby_id: str = ""
+    lease: RedisLease, claim: Claim, *, timeout_s: float = LONG_S, standby_id: str = ""
 ) -> LeaseView:
     """Acquires the lease, by default with the leader's id as the standby id.
 
@@ -126,7 +125,7 @@ async def take(
 
 
 async def prolong(
-    lease: LeaseStore, claim: Claim, *, timeout_s: float = LONG_S, in_sync: tuple[str, ...] = (),
+    lease: RedisLease, claim: Claim, *, timeout_s: float = LONG_S, in_sync: tuple[str, ...] = (),
     revision: int = 0,
 ) -> LeaseView:  # fmt: skip
     return await lease.renew(

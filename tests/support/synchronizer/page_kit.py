@@ -6,18 +6,21 @@ import json
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import aiohttp
 
 from benchmarks.harness.polling import until
 from decoupled_diloco.machine import free_disk
-from synchronizer_server.http.application import Limits
+from synchronizer_server.http import application, listener
 from synchronizer_server.http.facts import Sources
 from synchronizer_server.http.history import History
 from synchronizer_server.http.listener import StatusPage
-from synchronizer_server.http.metrics import Exposition, Metrics, ProcessView, view_of
+from synchronizer_server.http.metrics import Metrics
+from synchronizer_server.node.node import Node
 from synchronizer_server.service.switchboard import Leading, Switchboard
 from tests.support.synchronizer.fake_learner import PATIENCE_S, LoopbackLeader, serving
+from tests.support.synchronizer.fake_node import FakeNode
 from tests.support.synchronizer.node_kit import Process, running_nodes
 
 METRICS_TYPE = "text/plain; version=0.0.4; charset=utf-8"
@@ -82,13 +85,14 @@ async def messages(answer: aiohttp.ClientResponse) -> AsyncIterator[dict[str, An
 async def viewing(
     sources: Sources, *, is_serving: Callable[[], bool] = lambda: True, **limits: float
 ) -> AsyncIterator[Viewer]:
-    bounds = Limits(**({"pause_s": MOMENT_S} | limits))
+    """Serves a page. ``limits`` replace the constants of the same names."""
     timeout = aiohttp.ClientTimeout(total=PATIENCE_S)
-    async with aiohttp.ClientSession(timeout=timeout) as session:
-        viewer = Viewer(
-            session,
-            lambda address: StatusPage(address, sources, is_serving=is_serving, limits=bounds),
-        )
+    async with contextlib.AsyncExitStack() as stack:
+        for name, value in ({"pause_s": MOMENT_S} | limits).items():
+            module = listener if hasattr(listener, name.upper()) else application
+            stack.enter_context(mock.patch.object(module, name.upper(), value))
+        session = await stack.enter_async_context(aiohttp.ClientSession(timeout=timeout))
+        viewer = Viewer(session, lambda where: StatusPage(where, sources, is_serving=is_serving))
         await viewer.page.start()
         try:
             yield viewer
@@ -96,20 +100,20 @@ async def viewing(
             await viewer.page.stop()
 
 
-def no_metrics() -> Callable[[], Exposition]:
-    return lambda: (b"up 1\n", METRICS_TYPE)
+def no_metrics() -> Callable[[], bytes]:
+    return lambda: b"up 1\n"
 
 
 def sources_of(
-    source: Switchboard | ProcessView, history: History, store: Path, **more: Any
+    source: Switchboard | FakeNode | Node, history: History, store: Path, **more: Any
 ) -> Sources:
     values: dict[str, Any] = {
         "address": "127.0.0.1:50051", "peers": (), "durability": "disk", "redis": None,
-        "leadership": None, "metrics": no_metrics, "free_bytes": lambda: free_disk(store),
+        "metrics": no_metrics, "free_bytes": lambda: free_disk(store),
     }  # fmt: skip
     if isinstance(source, Switchboard):
-        source = ProcessView(status=source.status)
-    return Sources(view=source, history=history, store=store, **(values | more))
+        source = FakeNode(status=source.status)
+    return Sources(node=source, history=history, store=store, **(values | more))
 
 
 @contextlib.asynccontextmanager
@@ -124,9 +128,9 @@ async def shown(
     history, board = History(), Switchboard()
     async with serving(on_event=history.record, **changes) as fleet:
         board.lead(Leading(fleet.engine, fleet.joins))
-        source = ProcessView(status=board.status, engine=lambda: fleet.engine)
+        source = FakeNode(status=board.status, engine=lambda: fleet.engine)
         sources = sources_of(
-            source, history, store, metrics=Metrics(source).collect, **(more or {})
+            source, history, store, metrics=Metrics(source, "run").collect, **(more or {})
         )
         async with viewing(sources, **(limits or {})) as viewer:
             viewer.board = board
@@ -136,10 +140,10 @@ async def shown(
 @contextlib.asynccontextmanager
 async def shown_process(process: Process, store: Path) -> AsyncIterator[Viewer]:
     """The page of a process that may lead or follow."""
-    source = view_of(process.node, "run")
+    source = process.node
     sources = sources_of(
-        source, process.history, store, leadership=process.leadership,
-        peers=("127.0.0.1:50052",), metrics=Metrics(source).collect,
+        source, process.history, store,
+        peers=("127.0.0.1:50052",), metrics=Metrics(source, "run").collect,
     )  # fmt: skip
     async with viewing(sources) as viewer:
         yield viewer

@@ -3,9 +3,10 @@
 from prometheus_client.parser import text_string_to_metric_families
 
 from decoupled_diloco.v1 import admin_pb2
-from synchronizer_server.http.metrics import Metrics, ProcessView
+from synchronizer_server.http.metrics import Metrics
 from synchronizer_server.leader.status import status_message
 from tests.support.synchronizer.fake_learner import LoopbackLeader, make_settings
+from tests.support.synchronizer.fake_node import FakeNode
 
 ALONE = make_settings(num_learners=1)
 
@@ -14,8 +15,7 @@ Values = dict[tuple[str, frozenset[tuple[str, str]]], float]
 
 def scraped(shown: Metrics) -> Values:
     """What Prometheus would read, by name and labels."""
-    body, content_type = shown.collect()()
-    assert content_type.startswith("text/plain")
+    body = shown.collect()()
     return {
         (sample.name, frozenset(sample.labels.items())): sample.value
         for family in text_string_to_metric_families(body.decode())
@@ -24,13 +24,8 @@ def scraped(shown: Metrics) -> Values:
 
 
 def metrics_of(fleet: LoopbackLeader) -> Metrics:
-    return Metrics(
-        ProcessView(
-            run_id="run",
-            status=lambda: status_message(fleet.engine),
-            engine=lambda: fleet.engine,
-        )
-    )
+    node = FakeNode(status=lambda: status_message(fleet.engine), engine=lambda: fleet.engine)
+    return Metrics(node, "run")
 
 
 class Scrape:
@@ -41,7 +36,7 @@ class Scrape:
     ) -> None:
         shown = metrics_of(fleet)
         if status is not None:
-            shown = Metrics(ProcessView(status=lambda: status, engine=lambda: fleet.engine))
+            shown = Metrics(FakeNode(status=lambda: status, engine=lambda: fleet.engine), "run")
         self.values = scraped(shown)
 
     def __call__(self, name: str, **labels: str) -> float | None:

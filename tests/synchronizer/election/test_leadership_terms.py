@@ -5,7 +5,7 @@ import asyncio
 from benchmarks.harness.polling import until
 from synchronizer_server.core.election import Role
 from synchronizer_server.election.leadership import Candidate, Leadership
-from synchronizer_server.membership.lease_base import LeaseView
+from synchronizer_server.membership.redis_lease import LeaseView
 from tests.simulation.harness.memory_lease import MemoryLease, MemoryLeaseServer
 from tests.support.scripted.environment import virtual
 

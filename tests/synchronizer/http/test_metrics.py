@@ -13,12 +13,13 @@ from decoupled_diloco.telemetry.metrics import Kind, Sheet, counter, gauge
 from decoupled_diloco.v1 import admin_pb2, types_pb2
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.roster import LearnerState
-from synchronizer_server.http.metrics import Metrics, ProcessView
+from synchronizer_server.http.metrics import Metrics
 from synchronizer_server.leader.heartbeats import run_heartbeats
 from synchronizer_server.rpc.refusals import Refusals
 from synchronizer_server.stats import metric_table
 from tests.simulation.harness.memory_membership import MemoryMembership
 from tests.support.synchronizer.fake_learner import REFUSED, make_settings, serving
+from tests.support.synchronizer.fake_node import FakeNode
 from tests.support.synchronizer.fake_watcher import FakeWatcher
 from tests.support.synchronizer.scrapes import ALONE, Scrape, scraped
 from tests.support.synchronizer.store_in_memory import StoreInMemory
@@ -53,7 +54,7 @@ def test_a_sheet_takes_nothing_that_its_table_does_not_name():
 
 
 def test_a_starting_process_exports_only_its_state():
-    values = scraped(Metrics(ProcessView()))
+    values = scraped(Metrics(FakeNode(), "run"))
     assert values["diloco_leader", frozenset()] == 0
     assert values["diloco_run_state", frozenset({("state", "starting")})] == 1
     assert ("diloco_global_step", frozenset()) not in values
@@ -70,7 +71,9 @@ def test_a_standby_exports_term_step_and_wait_reason():
         record_term=7,
         waits=[admin_pb2.Wait(subject="leadership", reason="following", detail="x leads")],
     )
-    values = scraped(Metrics(ProcessView(status=lambda: status, lease_store_answers=lambda: False)))
+    values = scraped(
+        Metrics(FakeNode(status=lambda: status, lease_store_answers=lambda: False), "run")
+    )
     wait = frozenset({("subject", "leadership"), ("reason", "following")})
     assert values["diloco_leader", frozenset()] == 0
     assert values["diloco_term", frozenset()] == 7
@@ -81,7 +84,7 @@ def test_a_standby_exports_term_step_and_wait_reason():
 
 
 def test_run_and_process_metrics_are_exported_in_every_role():
-    body, _ = Metrics(ProcessView(run_id="mine")).collect()()
+    body = Metrics(FakeNode(), "mine").collect()()
     assert b'diloco_run_info{run_id="mine"} 1.0' in body
     assert b"process_resident_memory_bytes" in body
 
@@ -166,7 +169,7 @@ async def test_every_push_that_is_not_merged_is_counted_under_its_reason():
 
 def test_refused_calls_are_counted_and_the_first_one_can_be_seen_to_rise():
     refusals = Refusals()
-    shown = Metrics(ProcessView(refusals=refusals))
+    shown = Metrics(FakeNode(refusals=refusals), "run")
 
     def value(name: str, **labels: str) -> float:
         return scraped(shown)[name, frozenset(labels.items())]

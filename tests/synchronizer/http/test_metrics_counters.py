@@ -8,9 +8,10 @@ from decoupled_diloco.telemetry.metrics import Kind
 from decoupled_diloco.v1 import admin_pb2
 from synchronizer_server.core import events as ev
 from synchronizer_server.http import metrics
-from synchronizer_server.http.metrics import Metrics, ProcessView
+from synchronizer_server.http.metrics import Metrics
 from synchronizer_server.stats import metric_table
 from tests.support.synchronizer.fake_learner import LoopbackLeader, make_settings, serving
+from tests.support.synchronizer.fake_node import FakeNode
 from tests.support.synchronizer.scrapes import ALONE, Scrape, Values, metrics_of, scraped
 from tests.support.synchronizer.store_in_memory import StoreInMemory
 
@@ -36,7 +37,7 @@ def test_above_the_limit_learners_with_series_keep_them(monkeypatch):
     """Otherwise thousands of learners that report in turn would swap series at every scrape."""
     monkeypatch.setattr(metrics, "MOST_LEARNERS", 2)
     status = fleet_status({"a": 3.0, "b": 1.0, "c": 2.0})
-    shown = Metrics(ProcessView(status=lambda: status))
+    shown = Metrics(FakeNode(status=lambda: status), "run")
     assert shown_learners(shown) == {"b", "c"}, "at first those that were heard last"
     assert scraped(shown)["diloco_learners", frozenset({("state", "live")})] == 3
     status = fleet_status({"a": 0.5, "b": 30.0, "c": 4.0, "d": 0.0})
@@ -48,7 +49,7 @@ def test_above_the_limit_learners_with_series_keep_them(monkeypatch):
 @pytest.mark.parametrize("name", ['a"b', "a\\b", 'a",x="1', "a}b", "<img/src=x>", "öñ漢🙂"])
 def test_any_learner_id_is_escaped_in_its_label(name):
     status = fleet_status({name: 1.0})
-    assert shown_learners(Metrics(ProcessView(status=lambda: status))) == {name}
+    assert shown_learners(Metrics(FakeNode(status=lambda: status), "run")) == {name}
 
 
 @pytest.mark.asyncio
@@ -109,7 +110,7 @@ async def test_a_scrape_is_rendered_off_the_event_loop():
         finish = metrics_of(fleet).collect()
         await learner.turn()
         await fleet.committed_is(1)
-        body, _ = await asyncio.to_thread(finish)
+        body = await asyncio.to_thread(finish)
     assert b"diloco_global_step 0.0" in body
     assert b"diloco_rounds_total 0.0" in body
     assert b"diloco_merge_duration_seconds_count 0.0" in body

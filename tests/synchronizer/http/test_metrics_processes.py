@@ -7,7 +7,7 @@ import pytest
 from benchmarks.harness.polling import until
 from decoupled_diloco.v1 import admin_pb2 as pb
 from synchronizer_server.core.election import Standing
-from synchronizer_server.http.metrics import Metrics, view_of
+from synchronizer_server.http.metrics import Metrics
 from tests.support.synchronizer.fake_learner import serving
 from tests.support.synchronizer.node_kit import (
     LeaseStoreFixture,
@@ -27,7 +27,7 @@ ALONE: frozenset[tuple[str, str]] = frozenset()
 
 
 def shown(process) -> Values:
-    return scraped(Metrics(view_of(process.node, "run")))
+    return scraped(Metrics(process.node, "run"))
 
 
 @with_virtual_leases

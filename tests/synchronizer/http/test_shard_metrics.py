@@ -8,8 +8,9 @@ from decoupled_diloco.v1 import admin_pb2 as pb
 from decoupled_diloco.v1.shard_pb2 import ShardInfo
 from diloco_fleet.admin.status import Seen
 from diloco_fleet.view.live import Scene, render, shard_lines
-from synchronizer_server.http.metrics import Metrics, ProcessView
+from synchronizer_server.http.metrics import Metrics
 from tests.support.messages import lines_mention, mentions
+from tests.support.synchronizer.fake_node import FakeNode
 from tests.support.synchronizer.scrapes import Scrape, scraped
 from tests.support.synchronizer.shard_kit import NUM_FRAGMENTS, running, training
 
@@ -61,7 +62,7 @@ async def test_a_shard_is_up_once_it_is_back_even_before_the_seed(tmp_path):
 
 
 def test_standby_exports_its_shards_without_unknown_values():
-    values = scraped(Metrics(ProcessView(status=lambda: STANDBY)))
+    values = scraped(Metrics(FakeNode(status=lambda: STANDBY), "run"))
 
     def value(name, **labels):
         return values.get((name, frozenset(labels.items())))
@@ -83,7 +84,7 @@ def test_slow_and_stalled_processes_are_named_in_the_metrics():
         pb.ReplicaStatus(standby_id="c", dropped=True),
     ]
     status = pb.GetStatusResponse(role="leading", shards=shards, replication={"replicas": replicas})
-    values = scraped(Metrics(ProcessView(status=lambda: status)))
+    values = scraped(Metrics(FakeNode(status=lambda: status), "run"))
     endings = ("_slowdown", "_stalled_seconds", "_standby_dropped")
     assert {key: x for key, x in values.items() if x and key[0].endswith(endings)} == {
         ("diloco_shard_slowdown", frozenset({("shard", "0"), ("address", "c:1")})): 0.5,

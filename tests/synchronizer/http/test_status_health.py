@@ -9,10 +9,10 @@ import pytest
 from benchmarks.harness.polling import until
 from decoupled_diloco.errors import Reason
 from synchronizer_server.http.history import History
-from synchronizer_server.http.metrics import ProcessView
 from synchronizer_server.membership.redis_client import RedisClient
 from tests.support.messages import mentions
 from tests.support.synchronizer.fake_learner import PATIENCE_S, make_settings
+from tests.support.synchronizer.fake_node import FakeNode
 from tests.support.synchronizer.node_kit import running_nodes
 from tests.support.synchronizer.page_kit import shown, shown_process, sources_of, viewing
 
@@ -35,7 +35,7 @@ async def test_redis_is_shown_without_its_password(
 ) -> None:
     redis = RedisClient("redis://:secret@localhost:7001", "run")
     redis.trouble = trouble
-    source = ProcessView(lease_store_answers=lambda: answers)
+    source = FakeNode(lease_store_answers=lambda: answers)
     async with viewing(sources_of(source, History(), tmp_path, redis=redis)) as viewer:
         facts = await viewer.facts()
     assert facts["redis"] == {"address": "localhost:7001", "state": state, "detail": detail}
@@ -84,7 +84,7 @@ async def test_page_and_metrics_agree_on_the_last_round(tmp_path: Path) -> None:
 async def test_a_former_leader_reports_no_store_state(tmp_path: Path) -> None:
     history = History()
     history.record("persist_failed", {"global_step": 7, "reason": "DISK_FULL"})
-    async with viewing(sources_of(ProcessView(), history, tmp_path)) as viewer:
+    async with viewing(sources_of(FakeNode(), history, tmp_path)) as viewer:
         facts = await viewer.facts()
     assert (facts["store"]["state"], facts["store"]["reason"]) == ("unknown", "")
     assert facts["published_s"] is None

@@ -30,10 +30,12 @@ def events_of(history: History) -> list[tuple[str, str]]:
     return [(x.subject, x.text) for x in history.view().events]
 
 
-def test_event_ages_survive_a_change_of_the_wall_clock() -> None:
+def test_event_ages_survive_a_change_of_the_wall_clock(monkeypatch: pytest.MonkeyPatch) -> None:
     """The clock jumps by hours in both directions, and no event appears old or in the future."""
     wall, clock = [1000.0], [5.0]
-    history = History(wall=lambda: wall[0], clock=lambda: clock[0])
+    monkeypatch.setattr(history_module, "wall", lambda: wall[0])
+    monkeypatch.setattr(history_module, "monotonic", lambda: clock[0])
+    history = History()
     history.record("seeded", {})
     for off_s in (10800.0, -10800.0, 0.0):
         clock[0] += 2.0
@@ -68,8 +70,9 @@ def test_the_share_in_the_weight_is_a_mean_over_the_last_rounds() -> None:
     assert history.view().shares == {"a": 1.0}, "who has left is forgotten"
 
 
-def test_events_are_few_and_what_repeats_is_counted() -> None:
-    history = History(clock=iter(range(10_000)).__next__)
+def test_events_are_few_and_what_repeats_is_counted(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(history_module, "monotonic", iter(range(10_000)).__next__)
+    history = History()
     for i in range(2 * MAX_EVENTS):
         history.record("quorum", {"quorum": i, "before": 0})
     assert len(history.view().events) == MAX_EVENTS

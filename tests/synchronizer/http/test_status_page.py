@@ -13,15 +13,14 @@ import pytest
 
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.rpc.plain import to_plain
-from synchronizer_server.http.facts import FORMAT, Sources
-from synchronizer_server.http.feed import GZIP_HEADER
+from synchronizer_server.http.facts import FORMAT, GZIP_HEADER, Sources
 from synchronizer_server.http.history import History
 from synchronizer_server.http.listener import StatusPage
-from synchronizer_server.http.metrics import Exposition, ProcessView
 from synchronizer_server.service.switchboard import Switchboard
 from tests.support.accounts import as_another_account
 from tests.support.messages import log_lines, mentions
 from tests.support.synchronizer.fake_learner import PATIENCE_S, make_settings
+from tests.support.synchronizer.fake_node import FakeNode
 from tests.support.synchronizer.page_kit import (
     METRICS_TYPE,
     messages,
@@ -228,9 +227,9 @@ async def test_a_foreign_host_name_is_refused_on_loopback(host: str, tmp_path: P
 async def test_prometheus_scrapes_beside_the_page_and_not_too_often(tmp_path: Path) -> None:
     asked = iter(range(100))
 
-    def metrics() -> Callable[[], Exposition]:
+    def metrics() -> Callable[[], bytes]:
         body = b"asked %d\n" % next(asked)
-        return lambda: (body, METRICS_TYPE)
+        return lambda: body
 
     sources = sources_of(Switchboard(), History(), tmp_path, metrics=metrics)
     async with viewing(sources, pause_s=3600.0) as viewer:
@@ -265,7 +264,7 @@ async def test_health_follows_the_process(tmp_path: Path) -> None:
 
 async def test_only_a_process_that_can_lead_is_ready(tmp_path: Path) -> None:
     said, serving = ["its store is not in sync"], True
-    source = ProcessView(why_not_ready=lambda: said[0])
+    source = FakeNode(why_not_ready=lambda: said[0])
     sources = sources_of(source, History(), tmp_path)
     async with viewing(sources, is_serving=lambda: serving) as viewer:
         assert await viewer.get("readyz") == (503, "its store is not in sync\n")

@@ -12,12 +12,13 @@ from decoupled_diloco.errors import Reason
 from decoupled_diloco.v1 import admin_pb2
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from synchronizer_server.core import events as ev
-from synchronizer_server.http.metrics import Metrics, ProcessView
+from synchronizer_server.http.metrics import Metrics
 from synchronizer_server.leader.status import status_message
 from synchronizer_server.stats.run_warnings import MAX_MESSAGE_CHARS, MAX_WARNINGS
 from tests.support.messages import mentions
 from tests.support.synchronizer.fake_donor import Recipient, donate, vector
 from tests.support.synchronizer.fake_learner import PATIENCE_S, FakeLearner, make_settings, serving
+from tests.support.synchronizer.fake_node import FakeNode
 
 pytestmark = pytest.mark.asyncio
 
@@ -75,8 +76,8 @@ async def rejoin(fleet, learner):
 
 
 def metrics_of(fleet):
-    source = ProcessView(status=lambda: status_message(fleet.engine), engine=lambda: fleet.engine)
-    return Metrics(source).collect()()[0].decode()
+    source = FakeNode(status=lambda: status_message(fleet.engine), engine=lambda: fleet.engine)
+    return Metrics(source, "run").collect()().decode()
 
 
 async def test_learner_whose_loss_rises_alone_is_named_and_still_merged():

@@ -9,8 +9,8 @@ import pytest_asyncio
 
 from benchmarks.harness.polling import until
 from decoupled_diloco.errors import DilocoError, Reason
-from synchronizer_server.membership.lease_base import LeaseView
 from synchronizer_server.membership.redis_client import MAX_TERM
+from synchronizer_server.membership.redis_lease import LeaseView
 from tests.support.synchronizer.lease_stores import (
     LONG_S,
     LeaseStoreFixture,

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from decoupled_diloco.errors import DilocoError
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.membership.base import Member, Membership
-from synchronizer_server.membership.lease_base import LeaseStore, LeaseView
+from synchronizer_server.membership.redis_lease import LeaseView, RedisLease
 from tests.support.properties import examples
 from tests.support.synchronizer.lease_stores import (
     InMemoryBackend,
@@ -53,7 +53,7 @@ def redis_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RedisServ
 
 
 async def do(
-    lease_store: LeaseStoreFixture, lease: LeaseStore, members: Membership, step: tuple[Any, ...]
+    lease_store: LeaseStoreFixture, lease: RedisLease, members: Membership, step: tuple[Any, ...]
 ) -> Any:
     match step:
         case ("acquire", term, name, standby_id):
