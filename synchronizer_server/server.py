@@ -39,8 +39,9 @@ from decoupled_diloco.v1 import (
 from decoupled_diloco.v1.admin_pb2 import InviteRequest
 from decoupled_diloco.values.urls import Url
 from synchronizer_server.capacity.check import check_capacity, has_usual_memory
+from synchronizer_server.core.election import Candidate
 from synchronizer_server.election.authentication import read_key
-from synchronizer_server.election.leadership import Candidate, Election
+from synchronizer_server.election.leadership import Election
 from synchronizer_server.http.facts import Sources
 from synchronizer_server.http.history import History
 from synchronizer_server.http.listener import INSECURE_HTTP_HINT, StatusPage

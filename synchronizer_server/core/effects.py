@@ -200,8 +200,8 @@ class PublishRound(Effect):
 
 
 @frequent
-class WaitChanged(Effect):
-    """The reason for a wait changed. An empty reason means that the wait ended.
+class Waiting:
+    """One wait.
 
     Attributes:
         subject: the thing that is waiting, such as ``round 17``.
@@ -212,6 +212,11 @@ class WaitChanged(Effect):
     subject: str
     reason: str
     detail: str
+
+
+@frequent
+class WaitChanged(Waiting, Effect):
+    """The reason for a wait changed. An empty reason means that the wait ended."""
 
 
 @frequent

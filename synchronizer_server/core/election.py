@@ -25,7 +25,7 @@ the lease store is silent; `core.replication` decides whether it may publish mea
 
 import math
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Final
 
@@ -92,6 +92,28 @@ class Standing(StrEnum):
     """It holds none."""
     UNKNOWN = "unknown_store"
     """It holds none, and the lease store lists only others. It may replace one that was lost."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Candidate:
+    """The identity and parameters with which this process stands for election.
+
+    Attributes:
+        leader_id: random id of this process.
+        store_id: stable id of its store, as listed in the in-sync set.
+        address: the address that it advertises.
+        key: signs its claims and verifies those of others.
+        timeout_s: duration of the leader lease, seconds.
+        lease_store_name: how messages name the lease store. It must not contain credentials.
+    """
+
+    run_id: str
+    leader_id: str
+    store_id: str
+    address: str
+    key: bytes = field(repr=False)
+    timeout_s: float
+    lease_store_name: str = "Redis"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -277,11 +299,6 @@ class ForcedPromotion:
     wanted: int = 0
     begun: int = 0
 
-    def request(self, term: int) -> list[Effect]:
-        """Requests that the term be persisted, which must precede its announcement."""
-        self.wanted = term
-        return [PersistPromotion(term)]
-
     def on_persisted(self, term: int) -> bool:
         """Records a persisted term (0: cleared) and returns whether to lead it now."""
         if not term:
@@ -304,29 +321,14 @@ class ForcedPromotion:
         known = self.wanted - 1 if self.wanted else self.term
         return self.void() if known and term > known else []
 
-    def is_over(self, stored_term: int, known_term: int) -> bool:
-        """Whether a persisted promotion no longer applies.
-
-        Args:
-            stored_term: highest term in the lease store. Once it reaches the forced term, the lease
-                decides again.
-            known_term: highest term that was claimed or that our store has begun.
-        """
-        return stored_term >= self.term or known_term > self.term
-
 
 class LeaseCore:
     """The election state of one synchronizer process.
 
     Args:
-        store_id: stable id of our store, as listed in the in-sync set.
-        leader_id: random id of this process.
-        timeout_s: lease timeout, seconds.
-        address: the address that this process advertises.
         peers: addresses of the other configured synchronizers.
         now: seconds of a monotonic clock.
         forced_term: term of a forced promotion persisted beside our store; 0 for none.
-        lease_store_name: how `why_waiting` names a lease store that does not answer.
 
     Attributes:
         replica: the state of our store; the driver keeps it current.
@@ -338,27 +340,17 @@ class LeaseCore:
         why_waiting: human-readable reason why we do not lead or do not serve our term yet.
         promotion: the state of a forced promotion.
         refusal: why this process must end, because another run has used its ``run_id``.
-        store_id, leader_id, timeout_s: as above.
+        store_id, leader_id, timeout_s: those of the candidate.
     """
 
     def __init__(
-        self,
-        *,
-        store_id: str,
-        leader_id: str,
-        timeout_s: float,
-        address: str,
-        peers: Sequence[str],
-        now: float,
-        forced_term: int = 0,
-        lease_store_name: str = "Redis",
+        self, candidate: Candidate, peers: Sequence[str], *, now: float, forced_term: int = 0
     ) -> None:
-        self.store_id = store_id
-        self.leader_id = leader_id
-        self.timeout_s = timeout_s
-        self._address = address
+        self._candidate = candidate
+        self.store_id = candidate.store_id
+        self.leader_id = candidate.leader_id
+        self.timeout_s = candidate.timeout_s
         self._peers = peers
-        self._lease_store_name = lease_store_name
         self.replica = ReplicaState()
         self.role = Role.FOLLOWING
         self.term = self._stored_term = self._requested_term = self._led_term = 0
@@ -472,7 +464,7 @@ class LeaseCore:
             return self._ask_peers() if self.is_forced else []
         if (resumed := self._resume(0, now)) is not None:
             return resumed
-        self.why_waiting = f"{self._lease_store_name} does not answer"
+        self.why_waiting = f"{self._candidate.lease_store_name} does not answer"
         # A leader may be waiting for our acknowledgement, and only a peer can name it now.
         return self._ask_peers() if self.replica.leader_seen_at is None else []
 
@@ -580,6 +572,57 @@ class LeaseCore:
 
     # -- forced promotion --------------------------------------------------------------------------
 
+    def promotion_refusal(
+        self, reading: LeaseReading | None, peers: Collection[Peer], now: float, *, has_cut: bool
+    ) -> tuple[Reason, str] | None:
+        """Returns why a forced promotion is refused, or None if it is allowed.
+
+        A leader that answers or holds the lease is alive, and forcing a promotion would discard its
+        rounds. No flag overrides this, because stopping that leader (SIGTERM) lets an in-sync
+        standby take over without loss. A leader that cannot merge hands over if Redis answers.
+
+        Args:
+            reading: the lease store's current answer; None if it does not answer.
+            peers: the synchronizers that answer now.
+            now: seconds.
+            has_cut: whether our store holds a complete copy of the run's state.
+        """
+        if self.may_publish(now):
+            return Reason.LEADS_ALREADY, f"this synchronizer already leads in term {self.term}"
+        if alive := self._describe_live_leader(reading, peers, now):
+            return Reason.HUB_ANSWERS, (
+                f"{alive}: the hub is not lost. To lead here, stop that leader first; an in-sync "
+                "standby then takes over without losing rounds"
+            )
+        if reading is not None and reading.holder is None and self.is_vouched_for(reading):
+            return Reason.HUB_ANSWERS, (
+                "Redis answers and this store is in sync, so this standby will take over shortly "
+                "without losing rounds"
+            )
+        if not has_cut:
+            return Reason.STORE_LOST, (
+                "this standby's store has no complete copy of the run, so it cannot lead; "
+                "promote another standby"
+            )
+        return None
+
+    def _describe_live_leader(
+        self, reading: LeaseReading | None, peers: Collection[Peer], now: float
+    ) -> str:
+        """Describes the evidence that a leader is alive; empty if there is none."""
+        seen_at = self.replica.leader_seen_at
+        if seen_at is not None and now < seen_at + self.timeout_s:
+            return f"{self.highest.text} and is still replicating to this standby"
+        if leads := next((peer.leads for peer in peers if peer.leads is not None), None):
+            where = f" at {leads.address}" if leads.address else ""
+            return f"{leads.leader_id} answers{where} and leads in term {leads.term}"
+        if reading and (holder := reading.holder) and holder.leader_id != self.leader_id:
+            return (
+                f"Redis answers, and {holder.leader_id} holds the lease there in term "
+                f"{holder.term} (if that process is dead, its lease will expire soon)"
+            )
+        return ""
+
     def force_promotion(self, draw: int) -> list[Effect]:
         """Starts a forced promotion. Check `promotion_refusal` first.
 
@@ -613,13 +656,16 @@ class LeaseCore:
     def _request_promotion(self, term: int) -> list[Effect]:
         self._surveyed = None
         self.why_waiting = f"saving the forced promotion to term {term}"
-        return self.promotion.request(term)
+        self.promotion.wanted = term
+        return [PersistPromotion(term)]  # It must be persisted before it is announced.
 
     def _resume(self, stored_term: int, now: float) -> list[Effect] | None:
         """Resumes a persisted forced promotion; returns None if there is none."""
         if self.promotion.wanted or not self.promotion.term:
             return [] if self.promotion.wanted else None
-        if self.promotion.is_over(stored_term, max(self.highest.term, self.replica.begun_term)):
+        # Once the lease store has reached the forced term, the lease decides again.
+        known_term = max(self.highest.term, self.replica.begun_term)
+        if stored_term >= self.promotion.term or known_term > self.promotion.term:
             return self.promotion.void()
         if shards_problem := self.replica.shards_problem:
             return self._wait(f"the forced promotion needs all shards: {shards_problem}")
@@ -706,9 +752,10 @@ class LeaseCore:
             return f"this store is empty; waiting for {what}"
         is_excluded = self._reading is not None and self._is_excluded(self._reading)
         doubt = "Redis says that this store is missing published rounds; " if is_excluded else ""
+        command = f"{PROMOTE_COMMAND} --address {self._candidate.address}"
         return (
             f"{doubt}waiting for {what}. If that will not happen, lead from global step "
-            f"{self.replica.position[1]} with `{PROMOTE_COMMAND} --address {self._address}`"
+            f"{self.replica.position[1]} with `{command}`"
         )
 
     def _wait_as_unknown(self, peers: Collection[Peer], now: float) -> None:
@@ -782,65 +829,3 @@ class LeaseCore:
         self._asking_since = None
         num_polls = _POLLS_DURING_OFFER if self.replica.offers_to_lead else _POLLS_PER_TIMEOUT
         self._next_at = now + self.timeout_s / num_polls
-
-
-def promotion_refusal(
-    core: LeaseCore,
-    reading: LeaseReading | None,
-    peers: Collection[Peer],
-    now: float,
-    *,
-    has_cut: bool,
-) -> tuple[Reason, str] | None:
-    """Returns why a forced promotion is refused, or None if it is allowed.
-
-    A leader that answers or holds the lease is alive, and forcing a promotion would discard its
-    rounds. No flag overrides this, because stopping that leader (SIGTERM) lets an in-sync standby
-    take over without loss. A leader that cannot merge hands over by itself if Redis answers.
-
-    Args:
-        core: this process's election state.
-        reading: the lease store's current answer; None if it does not answer.
-        peers: the synchronizers that answer now.
-        now: seconds.
-        has_cut: whether our store holds a complete copy of the run's state.
-    """
-    if core.may_publish(now):
-        return Reason.LEADS_ALREADY, f"this synchronizer already leads in term {core.term}"
-    alive = _live_leader_text(core, reading, peers, now)
-    if alive:
-        return Reason.HUB_ANSWERS, (
-            f"{alive}: the hub is not lost. To lead here, stop that leader first; an in-sync "
-            "standby then takes over without losing rounds"
-        )
-    if reading is not None and reading.holder is None and core.is_vouched_for(reading):
-        return Reason.HUB_ANSWERS, (
-            "Redis answers and this store is in sync, so this standby will take over shortly "
-            "without losing rounds"
-        )
-    if not has_cut:
-        return Reason.STORE_LOST, (
-            "this standby's store has no complete copy of the run, so it cannot lead; "
-            "promote another standby"
-        )
-    return None
-
-
-def _live_leader_text(
-    core: LeaseCore, reading: LeaseReading | None, peers: Collection[Peer], now: float
-) -> str:
-    """Describes the evidence that a leader is alive; empty if there is none."""
-    last_seen_at = core.replica.leader_seen_at
-    if last_seen_at is not None and now < last_seen_at + core.timeout_s:
-        return f"{core.highest.text} and is still replicating to this standby"
-    for peer in peers:
-        if peer.leads is not None:
-            where = f" at {peer.leads.address}" if peer.leads.address else ""
-            return f"{peer.leads.leader_id} answers{where} and leads in term {peer.leads.term}"
-    holder = None if reading is None else reading.holder
-    if holder is not None and holder.leader_id != core.leader_id:
-        return (
-            f"Redis answers, and {holder.leader_id} holds the lease there in term {holder.term} "
-            "(if that process is dead, its lease will expire soon)"
-        )
-    return ""

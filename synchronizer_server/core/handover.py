@@ -58,15 +58,6 @@ class Stall:
     num_callers_needed: int = 0
 
 
-@dataclass(frozen=True, slots=True)
-class _Lag:
-    """The versions that a learner held when it began to lack an update, and when that was."""
-
-    known_global_steps: tuple[int, ...]
-    local_step: int
-    since: float
-
-
 class StallDetector:
     """Judges the progress of one term. Call `check` several times per lease timeout.
 
@@ -83,7 +74,8 @@ class StallDetector:
         self._busy_since: float | None = None
         self._recent_s: deque[float] = deque([0.0], maxlen=_NUM_RECENT_ROUNDS)
         self._is_overdue = self._was_overdue = False
-        self._lags: dict[str, _Lag] = {}
+        self._lags: dict[tuple[str, tuple[int, ...]], tuple[int, float]] = {}
+        """By a learner and its versions, its local step and the time at which it fell behind."""
 
     def check(
         self, now: float, *, num_elements: int, holds_lease: bool, store_hang: str = ""
@@ -182,12 +174,9 @@ class StallDetector:
             known = learner.known_global_steps
             if max(known, default=state.committed) >= state.committed:
                 continue
-            lag = lags.get(learner.learner_id)
-            if lag is None or lag.known_global_steps != known:
-                lag = _Lag(known, learner.local_step, now)
-            self._lags[learner.learner_id] = lag
-            num_steps = learner.local_step - lag.local_step
-            if now >= lag.since + least_s and num_steps >= _STEPS_TO_APPLY:
+            key = learner.learner_id, known
+            local_step, since = self._lags[key] = lags.get(key, (learner.local_step, now))
+            if now >= since + least_s and learner.local_step - local_step >= _STEPS_TO_APPLY:
                 deprived.add(learner.learner_id)
         return deprived
 

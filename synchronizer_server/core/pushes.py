@@ -27,7 +27,6 @@ from decoupled_diloco.errors import Reason
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core import effects as fx
 from synchronizer_server.core import events as ev
-from synchronizer_server.core.counters import credible, is_plainly_credible
 from synchronizer_server.core.effects import Outcome
 from synchronizer_server.core.events import PushKey
 from synchronizer_server.core.lineage import Ancestry
@@ -36,7 +35,13 @@ from synchronizer_server.core.records import ContributionRecord
 from synchronizer_server.core.roster import Learner
 from synchronizer_server.core.rounds import Pending, Round
 from synchronizer_server.core.state import CoreState
-from synchronizer_server.core.weights import Weighed, weight_of, why_impossible
+from synchronizer_server.core.weights import (
+    Weighed,
+    credible,
+    is_plainly_credible,
+    weight_of,
+    why_impossible,
+)
 
 _MAX_ANSWERS: Final = 4096
 _STALLED_STEPS: Final = 4
@@ -109,13 +114,6 @@ class PushHandler:
         self.state.effects.append(fx.StagePush(key))
         return True
 
-    def on_preparing(self, event: ev.PushPreparing) -> None:
-        """Records that the learner works on its push. After the header, only bytes are progress."""
-        _, pending = self._find_pending(event.key)
-        if pending is not None and pending.header is None:
-            pending.was_preparing = True
-            pending.progressed_at = self.state.now
-
     def on_held(self, event: ev.PushHeld) -> None:
         """Stops or restarts the clock of a push."""
         round_, pending = self._find_pending(event.key)
@@ -156,13 +154,17 @@ class PushHandler:
                 if learner_id in (None, name):
                     self._take_out(early, name, verdict)
 
-    def on_progressed(self, event: ev.PushProgressed) -> None:
-        """Records that more bytes are staged."""
+    def on_progressed(self, event: ev.PushPreparing | ev.PushProgressed) -> None:
+        """Records that the learner works on its push. After the header, only bytes are progress."""
         _, pending = self._find_pending(event.key)
-        if pending is None or pending.header is None:
+        if pending is None:
             return
+        if isinstance(event, ev.PushPreparing):
+            if pending.header is None:
+                pending.was_preparing = True
+                pending.progressed_at = self.state.now
         # A push that is sent again starts at 0, and progresses only beyond its earlier attempt.
-        if event.staged_bytes > pending.staged_bytes:
+        elif pending.header is not None and event.staged_bytes > pending.staged_bytes:
             pending.staged_bytes = event.staged_bytes
             pending.progressed_at = self.state.now
 

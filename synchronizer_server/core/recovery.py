@@ -25,10 +25,9 @@ from typing import Final
 from decoupled_diloco.errors import Reason
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core import events as ev
-from synchronizer_server.core.effects import AskDonor, DropDonor, EndRecovery
+from synchronizer_server.core.effects import AskDonor, DropDonor, EndRecovery, Waiting
 from synchronizer_server.core.roster import Learner
 from synchronizer_server.core.state import CoreState
-from synchronizer_server.core.waits import Waiting
 
 MAX_DONORS: Final = 3
 """Maximum number of donors tried for one recovery."""

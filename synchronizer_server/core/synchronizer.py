@@ -19,7 +19,7 @@ from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.endings import SCRIPT_ENDED
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.data.dispatch import DataDispatcher
-from synchronizer_server.core.effects import CloseStream, Effect, Fence, SendDrain
+from synchronizer_server.core.effects import CloseStream, Effect, Fence, SendDrain, Waiting
 from synchronizer_server.core.pushes import PushHandler
 from synchronizer_server.core.recovery import RecoveryTracker
 from synchronizer_server.core.roster import Learner, LearnerState, Rest
@@ -27,7 +27,7 @@ from synchronizer_server.core.scheduler import Scheduler
 from synchronizer_server.core.seeding import Seeding
 from synchronizer_server.core.snapshots import Snapshots
 from synchronizer_server.core.state import CoreState, Restored, new_state
-from synchronizer_server.core.waits import Waiting, Waits
+from synchronizer_server.core.waits import Waits
 
 
 class SynchronizerCore:
@@ -125,11 +125,7 @@ class SynchronizerCore:
         elif type(event) is ev.PushHeld:
             self._pushes.on_held(event)
             is_calm = self._is_plain and not self._is_overdue
-        elif type(event) is ev.PushPreparing:
-            self._mark_seen(event.key, now)
-            self._pushes.on_preparing(event)
-            is_calm = self._is_plain
-        elif type(event) is ev.PushProgressed:
+        elif type(event) is ev.PushProgressed or type(event) is ev.PushPreparing:
             self._mark_seen(event.key, now)
             self._pushes.on_progressed(event)
             is_calm = self._is_plain

@@ -1,10 +1,9 @@
 """Describes the core's current waits for the log, the status page and the metrics."""
 
 import math
-from dataclasses import dataclass
 from typing import Final
 
-from synchronizer_server.core.effects import WaitChanged
+from synchronizer_server.core.effects import WaitChanged, Waiting
 from synchronizer_server.core.rounds import Round, RoundState
 from synchronizer_server.core.scheduler import Scheduler
 from synchronizer_server.core.snapshots import Snapshots
@@ -32,21 +31,6 @@ _FIXED_DETAILS: Final = {
 }
 _NEVER_LOGGED: Final = frozenset({"pace", "in_flight"})
 """Wait reasons that are never logged: they are by design, or an earlier round explains them."""
-
-
-@dataclass(frozen=True, slots=True)
-class Waiting:
-    """One wait.
-
-    Attributes:
-        subject: the thing that is waiting, such as ``round 17``.
-        reason: stable code for the cause.
-        detail: human-readable cause, with names and numbers.
-    """
-
-    subject: str
-    reason: str
-    detail: str
 
 
 WaitKey = tuple[int, str]

@@ -7,7 +7,7 @@ fresh nonce, so each is valid for only one stream or one status request.
 import secrets
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final
+from typing import Final, Literal
 
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.rpc.claims import Claim, is_signature, sign
@@ -16,8 +16,12 @@ from decoupled_diloco.v1 import admin_pb2
 NONCE_BYTES: Final = 32
 _MIN_KEY_BYTES: Final = 16
 
-_STANDBY: Final = b"decoupled-diloco replication standby v1"
-_LEADER: Final = b"decoupled-diloco replication leader v1"
+Side = Literal["standby", "leader"]
+
+_LABELS: Final = {
+    "standby": b"decoupled-diloco replication standby v1",
+    "leader": b"decoupled-diloco replication leader v1",
+}
 _STATUS: Final = b"decoupled-diloco synchronizer status v1"
 _COPIES: Final = b"decoupled-diloco synchronizer copies v1"
 
@@ -42,24 +46,14 @@ class Handshake:
     leader_nonce: bytes
     standby_nonce: bytes
 
-    def standby_signature(self, key: bytes) -> bytes:
-        """Returns the signature for the standby's hello."""
-        return sign(key, _STANDBY, *self._fields())
+    def signature(self, side: Side, key: bytes) -> bytes:
+        """Returns the signature for the standby's hello, or for the leader's run description."""
+        return sign(key, _LABELS[side], *self._fields())
 
-    def leader_signature(self, key: bytes) -> bytes:
-        """Returns the signature that the leader sends with the run's description."""
-        return sign(key, _LEADER, *self._fields())
-
-    def proves_standby(self, proof: bytes, key: bytes) -> bool:
-        """Returns whether a standby with this key signed ``proof`` for this stream."""
-        return self._is_fresh() and is_signature(proof, key, _STANDBY, *self._fields())
-
-    def proves_leader(self, proof: bytes, key: bytes) -> bool:
-        """Returns whether a leader with this key signed ``proof`` for this stream."""
-        return self._is_fresh() and is_signature(proof, key, _LEADER, *self._fields())
-
-    def _is_fresh(self) -> bool:
-        return len(self.leader_nonce) == len(self.standby_nonce) == NONCE_BYTES
+    def proves(self, side: Side, proof: bytes, key: bytes) -> bool:
+        """Returns whether that side, with this key, signed ``proof`` for this stream."""
+        is_fresh = len(self.leader_nonce) == len(self.standby_nonce) == NONCE_BYTES
+        return is_fresh and is_signature(proof, key, _LABELS[side], *self._fields())
 
     def _fields(self) -> tuple[str | int | bytes, ...]:
         claim = self.claim

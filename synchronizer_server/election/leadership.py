@@ -10,7 +10,7 @@ import asyncio
 import logging
 import random
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason
@@ -18,15 +18,8 @@ from decoupled_diloco.rpc.claims import Claim
 from decoupled_diloco.rpc.reachability import is_set_within
 from decoupled_diloco.telemetry.logs import ChangeLogger
 from synchronizer_server.core import election as lease
-from synchronizer_server.core.election import (
-    PROMOTE_COMMAND,
-    SPREAD,
-    Holder,
-    LeaseCore,
-    LeaseReading,
-    Role,
-    promotion_refusal,
-)
+from synchronizer_server.core.election import Candidate, Holder, LeaseCore, LeaseReading, Role
+from synchronizer_server.core.replication import ReplicationCore
 from synchronizer_server.membership.redis_lease import LeaseView, RedisLease
 from synchronizer_server.runner import Runner
 from synchronizer_server.store.identity import StoreIdentity
@@ -41,33 +34,6 @@ _REACHABLE: Final = "reachable"
 AskPeers = Callable[[], Awaitable[Collection[lease.Peer]]]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Candidate:
-    """The identity and parameters with which this process stands for election.
-
-    Attributes:
-        leader_id: random id of this process.
-        store_id: stable id of its store.
-        address: the address that it advertises.
-        key: signs its claims and verifies those of others.
-        timeout_s: duration of the leader lease.
-        lease_store_name: how messages name the lease store. It must not contain credentials.
-    """
-
-    run_id: str
-    leader_id: str
-    store_id: str
-    address: str
-    key: bytes = field(repr=False)
-    timeout_s: float
-    lease_store_name: str = "Redis"
-
-    def claim(self, term: int, *, anonymous: bool = False) -> Claim:
-        """Returns a signed claim for a term. An anonymous one only states that it has begun."""
-        leader_id = "" if anonymous else self.leader_id
-        return Claim(run_id=self.run_id, term=term, leader_id=leader_id).signed_with(self.key)
-
-
 class Leadership:
     """One process's side of the leader election.
 
@@ -80,9 +46,8 @@ class Leadership:
         rng: draws the term of a forced promotion; the system's generator by default.
 
     Attributes:
-        in_sync: returns the in-sync stores, which a renewal writes to an emptied lease store.
-            Replication sets it for one term.
-        revision: returns the revision of that set in this term. Replication sets it too.
+        replication: has the in-sync set, which a renewal writes to an emptied lease store. It is
+            set for one term, like ``on_lease``.
         before_acquire: awaited before each attempt to acquire the lease. Nothing may be
             acknowledged to a leader afterwards.
         on_lease: called with every answer of the lease store while leading, or None for no answer.
@@ -107,23 +72,12 @@ class Leadership:
         self.peers = peers
         self._ask_peers = ask_peers
         self._clock = clock
-        self.core = LeaseCore(
-            store_id=candidate.store_id,
-            leader_id=candidate.leader_id,
-            timeout_s=candidate.timeout_s,
-            address=candidate.address,
-            peers=peers,
-            now=clock(),
-            forced_term=forced_term,
-            lease_store_name=candidate.lease_store_name,
-        )
+        self.core = LeaseCore(candidate, peers, now=clock(), forced_term=forced_term)
         self._persist_promotion = persist_promotion or _nothing
         self._promotion_lock = asyncio.Lock()
         self._promotion_failure: DilocoError | None = None
-        self.in_sync: Callable[[], Collection[str]]
-        self.revision: Callable[[], int]
-        self.on_lease: Callable[[LeaseView | None], None]
-        self._forget_standbys()
+        self.replication: ReplicationCore | None = None
+        self.on_lease: Callable[[LeaseView | None], None] = lambda _: None
         self.before_acquire: Callable[[], Awaitable[None]] = _nothing
         self.num_bad_claims = 0
         self.highest_claim: Claim | None = None
@@ -194,7 +148,12 @@ class Leadership:
 
     def claim(self) -> Claim:
         """Returns this process's claim. Valid only while it leads."""
-        return self.candidate.claim(self.core.term)
+        return self._signed(self.core.term, self.candidate.leader_id)
+
+    def _signed(self, term: int, leader_id: str) -> Claim:
+        """Returns a signed claim. Without a leader, it only states that the term has begun."""
+        claim = Claim(run_id=self.candidate.run_id, term=term, leader_id=leader_id)
+        return claim.signed_with(self.candidate.key)
 
     def known_claim(self) -> Claim | None:
         """Returns the current leader's claim, or None if no leader is known."""
@@ -214,7 +173,7 @@ class Leadership:
     async def why_not_promoted(self, *, has_cut: bool) -> tuple[Reason, str] | None:
         """Queries the lease store and peers, and returns any reason to refuse a promotion."""
         peers, seen = await asyncio.gather(self._ask_peers(), self._read_lease())
-        return promotion_refusal(self.core, seen, peers, self._clock(), has_cut=has_cut)
+        return self.core.promotion_refusal(seen, peers, self._clock(), has_cut=has_cut)
 
     async def _read_lease(self) -> LeaseReading | None:
         try:
@@ -230,7 +189,7 @@ class Leadership:
                 persisting the promotion.
         """
         self._promotion_failure = None
-        self._do(self.core.force_promotion(self._rng.randrange(SPREAD)))
+        self._do(self.core.force_promotion(self._rng.randrange(lease.SPREAD)))
         while self.core.promotion.wanted:
             await self._changed.wait()
         if self._promotion_failure is not None:
@@ -255,7 +214,7 @@ class Leadership:
         """
         highest = self.highest_claim
         if term > (0 if highest is None else highest.term):
-            return self.candidate.claim(term, anonymous=True)
+            return self._signed(term, leader_id="")
         return highest
 
     async def give_up(self, reason: str) -> None:
@@ -324,19 +283,14 @@ class Leadership:
                 case lease.StepDown():
                     level = logging.INFO if effect.reason == STOPPING else logging.WARNING
                     logger.log(level, "no longer leading: %s", effect.reason)
-                    self._forget_standbys()
+                    self.replication = None  # One term's in-sync set must never enter the next.
+                    self.on_lease = lambda _: None
                     self._set_live_term(0)
                     self._wake()
         if self.core.role is Role.FOLLOWING:
             why = self.core.why_waiting
-            level = logging.WARNING if PROMOTE_COMMAND in why else logging.INFO
+            level = logging.WARNING if lease.PROMOTE_COMMAND in why else logging.INFO
             self._changes.log("leadership", why, level=level)
-
-    def _forget_standbys(self) -> None:
-        """Resets the replication hooks, so that one term's in-sync set never enters the next."""
-        self.in_sync = lambda: ()
-        self.revision = lambda: 0
-        self.on_lease = lambda _: None
 
     def _set_live_term(self, term: int) -> None:
         """Records the term whose leader is known to be alive; 0 for none."""
@@ -378,19 +332,20 @@ class Leadership:
         self._wake()
 
     def _renew(self) -> Awaitable[LeaseView]:
+        replication = self.replication
         return self.lease_store.renew(
             self.claim(),
             address=self.candidate.address,
             timeout_s=self.candidate.timeout_s,
-            in_sync={self.candidate.store_id, *self.in_sync()},
-            revision=self.revision(),
+            in_sync={self.candidate.store_id, *(replication.members if replication else ())},
+            revision=replication.revision if replication else 0,
             deposes=self.core.is_forced,
         )
 
     async def _acquire(self, request: lease.AcquireLease) -> LeaseView:
         await self.before_acquire()
         return await self.lease_store.acquire(
-            self.candidate.claim(request.term),
+            self._signed(request.term, self.candidate.leader_id),
             address=self.candidate.address,
             timeout_s=self.candidate.timeout_s,
             standby_id=self.candidate.store_id,

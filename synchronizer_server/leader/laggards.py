@@ -3,9 +3,9 @@
 from dataclasses import replace
 
 from decoupled_diloco.errors import Reason, reason_of
+from synchronizer_server.core.effects import Waiting
 from synchronizer_server.core.health.verdict import describe_store_failure
 from synchronizer_server.core.replication import ReplicationCore
-from synchronizer_server.core.waits import Waiting
 from synchronizer_server.leader.term import LeaderTerm
 from synchronizer_server.replication.messages import own_node
 from synchronizer_server.shards.lateness import shard_warnings

@@ -10,9 +10,9 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.wire import check_count, malformed, version_from
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from synchronizer_server.core import events as ev
-from synchronizer_server.core.counters import SLACK_STEPS
 from synchronizer_server.core.events import PushKey
 from synchronizer_server.core.pushes import SUM_LOST
+from synchronizer_server.core.weights import SLACK_STEPS
 from synchronizer_server.fragments.pending_pushes import PendingPush
 from synchronizer_server.fragments.staging import is_inline, receive, resumption
 from synchronizer_server.fragments.updates import FULL_CODEC

@@ -11,12 +11,18 @@ from decoupled_diloco.v1 import admin_pb2 as pb
 from decoupled_diloco.values.counts import MAX_COUNT
 from decoupled_diloco.values.data_sources import ENDLESS
 from synchronizer_server.core.data.records import DataTotals
-from synchronizer_server.core.health.verdict import Observed, State, Verdict, judge_leader
-from synchronizer_server.core.health.writes import describe_hang, write_limit_s
+from synchronizer_server.core.effects import Waiting
+from synchronizer_server.core.health.verdict import (
+    Observed,
+    State,
+    Verdict,
+    describe_hang,
+    judge_leader,
+    write_limit_s,
+)
 from synchronizer_server.core.pacing import Pace
 from synchronizer_server.core.roster import Learner
 from synchronizer_server.core.rounds import Round
-from synchronizer_server.core.waits import Waiting
 from synchronizer_server.leader.engine import Engine
 from synchronizer_server.leader.fine_tuning import spares_flattening
 from synchronizer_server.leader.laggards import name_shards

@@ -3,7 +3,8 @@
 from collections.abc import Sequence
 
 from decoupled_diloco.rpc.claims import Claim
-from synchronizer_server.election.leadership import Candidate, Election, Leadership
+from synchronizer_server.core.election import Candidate
+from synchronizer_server.election.leadership import Election, Leadership
 from synchronizer_server.election.peers import PeerClient
 from synchronizer_server.leader.dependencies import Resources
 from synchronizer_server.membership.redis_lease import RedisLease

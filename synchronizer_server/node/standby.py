@@ -27,8 +27,12 @@ from decoupled_diloco.v1 import admin_pb2 as pb
 from decoupled_diloco.v1.admin_pb2_grpc import AdminServiceStub
 from synchronizer_server.core.election import NO_RECORD, Role
 from synchronizer_server.core.forks import with_term_end
-from synchronizer_server.core.health.verdict import PATIENCE_S, Verdict, judge_standby
-from synchronizer_server.core.health.writes import write_limit_s
+from synchronizer_server.core.health.verdict import (
+    PATIENCE_S,
+    Verdict,
+    judge_standby,
+    write_limit_s,
+)
 from synchronizer_server.election.leadership import Election
 from synchronizer_server.leader.dependencies import Resources
 from synchronizer_server.leader.status import health_to

@@ -53,8 +53,7 @@ class CommitBarrier:
         self._changed = asyncio.Event()
         self._released: asyncio.Future[replication.Release] | None = None
         self._writes: set[asyncio.Task[None]] = set()
-        leadership.in_sync = lambda: core.members
-        leadership.revision = lambda: core.revision
+        leadership.replication = core
         leadership.on_lease = self._on_lease
 
     async def begin(self) -> None:

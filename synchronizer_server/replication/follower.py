@@ -442,7 +442,7 @@ class Follower:
             held=held_to({index: version for index, version in versions if index not in unusable}),
             claim=highest.to_proto() if highest is not None else None,
             nonce=handshake.standby_nonce,
-            proof=handshake.standby_signature(self._key),
+            proof=handshake.signature("standby", self._key),
             protocol_version=spoken.oldest,
             newest_protocol_version=spoken.newest,
             num_shards=self._fragments.num_shards,
@@ -461,7 +461,7 @@ class Follower:
         leader: ProtocolRange,
     ) -> None:
         claim = handshake.claim
-        if not handshake.proves_leader(run.proof, self._key):
+        if not handshake.proves("leader", run.proof, self._key):
             raise DilocoError(
                 Reason.BAD_CLAIM,
                 f"it repeats the claim of {claim.leader_id}, but does not prove that it holds the "

@@ -355,7 +355,7 @@ class ReplicationLeader:
             leader_nonce=nonce,
             standby_nonce=hello.nonce,
         )
-        if not handshake.proves_standby(hello.proof, self._key):
+        if not handshake.proves("standby", hello.proof, self._key):
             self.num_unproven += 1
             self._changes.log(
                 "hello", "BAD_CLAIM",
@@ -441,7 +441,7 @@ class ReplicationLeader:
             run_message,
             self._claim,
             settings=self._settings,
-            proof=handshake.leader_signature(self._key),
+            proof=handshake.signature("leader", self._key),
             protocol=protocol,
             shard_addresses=self._shard_addresses,
         )

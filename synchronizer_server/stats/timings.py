@@ -17,7 +17,7 @@ from decoupled_diloco.errors import Reason
 from decoupled_diloco.machine import free_disk
 from decoupled_diloco.telemetry.metrics import MetricSpec
 from synchronizer_server.core.effects import RoundSummary
-from synchronizer_server.core.health.writes import describe_hang
+from synchronizer_server.core.health.verdict import describe_hang
 from synchronizer_server.core.rounds import Round
 from synchronizer_server.core.state import CoreState
 from synchronizer_server.runner import Runner

@@ -341,7 +341,7 @@ UNSHARDED_MUTANTS = (
     Mutant("a_takeover_notes_no_fork", f"{SERVER}.node.standby",
            "with_term_end(loaded[0])", "loaded[0]"),
     Mutant("a_standby_claims_the_term_that_it_only_followed", f"{SERVER}.election.leadership",
-           "self.candidate.claim(term, anonymous=True)", "self.candidate.claim(term)"),
+           'leader_id="")', "leader_id=self.candidate.leader_id)"),
     Mutant("an_unreplicated_in_sync_set_counts_as_written", f"{SERVER}.replication.commit_barrier",
            "            answer = None\n",
            "            answer = hasattr(error, 'shortfall') or None\n"),

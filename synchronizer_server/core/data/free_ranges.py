@@ -12,24 +12,18 @@ class FreeRanges:
 
     Args:
         length: samples per epoch; 0 for endless data.
-        epoch: epoch of the next fresh position.
-        position: the next fresh position.
+        epoch, position: the first that were never handed out; kept current as attributes.
     """
 
     def __init__(
         self, length: int, *, epoch: int, position: int, returned: Iterable[DataRange]
     ) -> None:
         self._length = length
-        self._epoch = epoch
-        self._position = position
+        self.epoch = epoch
+        self.position = position
         self._returned: list[DataRange] = []
         for found in returned:
             self.give(found)
-
-    @property
-    def fresh(self) -> tuple[int, int]:
-        """The first epoch and position that were never handed out."""
-        return self._epoch, self._position
 
     @property
     def returned(self) -> tuple[DataRange, ...]:
@@ -39,7 +33,7 @@ class FreeRanges:
     @property
     def fresh_range(self) -> DataRange:
         """The positions of the current epoch that were never handed out."""
-        return DataRange(self._epoch, self._position, self._length or MAX_COUNT)
+        return DataRange(self.epoch, self.position, self._length or MAX_COUNT)
 
     def iterate(self, withheld: Sequence[DataRange] = ()) -> Iterator[DataRange]:
         """Yields the returned ranges without ``withheld``, which is sorted, and `fresh_range`."""
@@ -49,7 +43,7 @@ class FreeRanges:
 
     def _go_to(self, epoch: int, position: int) -> None:
         is_over = self._length > 0 and position >= self._length
-        self._epoch, self._position = (epoch + 1, 0) if is_over else (epoch, position)
+        self.epoch, self.position = (epoch + 1, 0) if is_over else (epoch, position)
 
     def give(self, given: DataRange) -> None:
         """Takes a range back. No part of it may be leased or already free."""
@@ -65,11 +59,11 @@ class FreeRanges:
     def common(self, wanted: DataRange) -> list[DataRange]:
         """Returns the free parts of a range, in order. All fresh data counts as free."""
         parts = parts_within(self._returned, wanted)
-        if wanted.epoch == self._epoch:
-            start = max(wanted.start, self._position)
+        if wanted.epoch == self.epoch:
+            start = max(wanted.start, self.position)
             fresh = DataRange(wanted.epoch, start, wanted.stop)
             parts += [fresh] if fresh.num_samples > 0 else []
-        elif wanted.epoch > self._epoch:
+        elif wanted.epoch > self.epoch:
             parts.append(wanted)
         if len(parts) == 2 and parts[0].stop == parts[1].start:  # returned data adjoins fresh data
             parts = [DataRange(wanted.epoch, parts[0].start, parts[1].stop)]
@@ -77,21 +71,21 @@ class FreeRanges:
 
     def ahead(self, wanted: DataRange) -> int:
         """Distance from the first fresh position to the range's end; negative if behind."""
-        return (wanted.epoch - self._epoch) * self._length + wanted.stop - self._position
+        return (wanted.epoch - self.epoch) * self._length + wanted.stop - self.position
 
     def carve(self, wanted: DataRange) -> None:
         """Removes a free range. Any fresh data before it becomes a returned range."""
         cut_out(self._returned, wanted)
-        while self._epoch < wanted.epoch:
+        while self.epoch < wanted.epoch:
             self._skip_to(self._length)
-        if wanted.epoch == self._epoch and wanted.stop > self._position:
-            if wanted.start > self._position:
+        if wanted.epoch == self.epoch and wanted.stop > self.position:
+            if wanted.start > self.position:
                 self._skip_to(wanted.start)
-            self._go_to(self._epoch, wanted.stop)
+            self._go_to(self.epoch, wanted.stop)
 
     def _skip_to(self, position: int) -> None:
-        self.give(DataRange(self._epoch, self._position, position))
-        self._go_to(self._epoch, position)
+        self.give(DataRange(self.epoch, self.position, position))
+        self._go_to(self.epoch, position)
 
 
 def overlapping(ranges: Sequence[DataRange], wanted: DataRange) -> slice:

@@ -40,7 +40,7 @@ from decoupled_diloco.values.data_sources import (
 from decoupled_diloco.values.packed_places import PackedPlaces
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core.coverage import Coverage
-from synchronizer_server.core.data.marks import Marks, Places
+from synchronizer_server.core.data.holders import Marks, Places
 from synchronizer_server.core.data.records import (
     DataLease,
     DataRange,
@@ -483,35 +483,30 @@ class DataLeases:
         incarnation: Incarnation,
         previous: Incarnation | None,
         claims: Sequence[SourceClaims],
-    ) -> int:
+    ) -> None:
         """Gives a new incarnation the leases that it claims. Check ``why_lost`` first.
 
         The learner's other leases are reclaimed. Used-up leases before its oldest claim stay with
         it and need not be claimed. Its reported positions stay too.
-
-        Returns:
-            The number of samples reclaimed.
         """
         self.lost.pop(learner_id, None)
         self.stop_awaiting(learner_id)
         if not claims:
-            return self.free_leases(learner_id)
+            self.free_leases(learner_id)
+            return
         for claimed in claims:  # Its leader may have died before it recorded these.
             if claimed.source.name in self.sources:
                 self.sources[claimed.source.name].adopt_growth(claimed.source)
             self.declare(claimed.source)
         by_name = {claimed.source.name: claimed.leases for claimed in claims}
         self._catch_up_learner(learner_id)
-        num_returned = 0
         for name, source in self.sources.items():
-            own = by_name.get(name, ())
-            num_returned += source.hand_over(learner_id, own, previous=previous, to=incarnation)
+            source.hand_over(learner_id, by_name.get(name, ()), previous=previous, to=incarnation)
         before = self._marks.pop(learner_id, None)
         if any(x.has_leases(learner_id) for x in self.sources.values()):
             marks = self._marks[learner_id] = Marks(incarnation)
             if before is not None and before.incarnation == previous:
                 marks.unsettled = before.unsettled
-        return num_returned
 
     # -- queries -----------------------------------------------------------------------------------
 

@@ -29,8 +29,7 @@ from decoupled_diloco.values.packed_places import PackedPlaces
 from decoupled_diloco.values.shuffle_windows import find_window
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core.data.free_ranges import FreeRanges, cut_out, parts_within
-from synchronizer_server.core.data.holders import Holder
-from synchronizer_server.core.data.marks import Places
+from synchronizer_server.core.data.holders import Holder, Places
 from synchronizer_server.core.data.records import (
     DataLease,
     DataRange,
@@ -292,7 +291,7 @@ class SourceLeases:
         if holder is None:
             return 0
         trained = [] if place is None else list(holder.advance_to(*place))
-        return self._free_trained(trained) + self._return(holder, list(holder.leases))
+        return self._free_trained(trained) + self._set_free(x.rest for x in holder.leases.values())
 
     def take_back(self, learner_id: str, ends: Iterable[DataLease]) -> None:
         """Frees the ends of some of a learner's leases. A repeated call changes nothing."""
@@ -305,9 +304,6 @@ class SourceLeases:
                 insort(self._trained, new)
         del self._trained[:-_MAX_TRAINED_RANGES]
         return self._set_free(ranges)
-
-    def _return(self, holder: Holder, lease_ids: Iterable[int]) -> int:
-        return self._set_free([holder.leases.pop(x).rest for x in lease_ids])
 
     def _set_free(self, ranges: Iterable[DataRange]) -> int:
         num_samples = 0
@@ -378,15 +374,6 @@ class SourceLeases:
             return None
         return f"lease {claim.lease_id} is not known here"
 
-    def _free_gaps(self, holder: Holder, claims: Sequence[DataLease], oldest: int) -> int:
-        """Frees the parts of leases, from the id ``oldest`` on, that the claims leave out.
-
-        The learner had returned these parts, but the leader did not record that.
-        """
-        stops = {x.lease_id: x.where.stop for x in claims}
-        lease_ids = [x for x in holder.leases if x >= oldest]
-        return self._set_free(gap for x in lease_ids for gap in holder.cut(x, stops.get(x, 0)))
-
     def hand_over(
         self,
         learner_id: str,
@@ -394,11 +381,10 @@ class SourceLeases:
         *,
         previous: Incarnation | None,
         to: Incarnation,
-    ) -> int:
-        """Moves the claimed leases to a new incarnation. Returns how many samples it frees."""
+    ) -> None:
+        """Moves the claimed leases to a new incarnation, and frees the learner's others."""
         before = self.holders.pop(learner_id, None)
         newest = max((x.lease_id for x in claims), default=0)
-        num_returned = 0
         holder = Holder(learner_id=learner_id, incarnation=to, in_use=newest)
         if before is not None:
             # From an incarnation older than `previous`, keep only the leases that are claimed.
@@ -411,8 +397,12 @@ class SourceLeases:
             ]
             if kept or is_older:
                 claims = _unsettled(claims, before.leases)
-            num_returned = self._return(before, lost)
-            num_returned += self._free_gaps(before, claims, min(claimed, default=0))
+            self._set_free([before.leases.pop(x).rest for x in lost])
+            # Free what the claims leave out. The learner has returned it, but no record says so.
+            stops = {x.lease_id: x.where.stop for x in claims}
+            oldest = min(claimed, default=0)
+            for lease_id in [x for x in before.leases if x >= oldest]:
+                self._set_free(before.cut(lease_id, stops.get(lease_id, 0)))
             holder.leases = {x.lease_id: replace(x, incarnation=to) for x in before.leases.values()}
         for claim in sorted(claims, key=lambda x: x.lease_id):
             if claim.lease_id in holder.leases:
@@ -424,7 +414,6 @@ class SourceLeases:
         holder.leases = dict(sorted(holder.leases.items()))
         if holder.leases:
             self.holders[learner_id] = holder
-        return num_returned
 
     # -- queries -----------------------------------------------------------------------------------
 
@@ -444,12 +433,11 @@ class SourceLeases:
     def record(self) -> SourceRecord:
         """The whole state, for a round record. It is the same object until the state changes."""
         if self._record is None:
-            epoch, position = self.free.fresh
             by_holder = (holder.leases.values() for _, holder in sorted(self.holders.items()))
             self._record = SourceRecord(
                 source=self.source,
-                epoch=epoch,
-                position=position,
+                epoch=self.free.epoch,
+                position=self.free.position,
                 next_lease_id=self._next_lease_id,
                 num_merged=self._num_merged,
                 num_returned=self._num_returned,
@@ -461,8 +449,7 @@ class SourceLeases:
 
     @property
     def _num_issued(self) -> int:
-        epoch, position = self.free.fresh
-        return epoch * self._epoch_length + position
+        return self.free.epoch * self._epoch_length + self.free.position
 
     def count_totals(self, merged_to: Mapping[str, PackedPlaces | Places]) -> DataTotals:
         """Returns the totals, as if each learner's leases were merged up to its given places."""

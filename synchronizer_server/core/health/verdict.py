@@ -14,10 +14,11 @@ from enum import StrEnum
 from typing import Final, NamedTuple
 
 from decoupled_diloco.errors import Reason
+from decoupled_diloco.layout import Layout
+from synchronizer_server.core.effects import Waiting
 from synchronizer_server.core.election import TERM_GAP
 from synchronizer_server.core.roster import Learner
 from synchronizer_server.core.state import CoreState
-from synchronizer_server.core.waits import Waiting
 
 PATIENCE_S: Final = 10.0
 """No shorter wait is a stall, however fast the fleet is."""
@@ -37,6 +38,11 @@ _MAX_DETAIL_CHARS: Final = 300
 _EXPLAINED: Final[dict[str, str]] = {
     Reason.OUT_OF_MEMORY_BUDGET: "its earlier pushes are stuck; check its link and the MTU"
 }
+
+_SHORTEST_HANG_S: Final = 10.0
+_SLOWEST_BYTES_PER_S: Final = 10e6
+_BYTES_PER_PARAMETER: Final = 12
+"""The published copy, the outer momentum and the residual, in fp32."""
 
 
 class State(StrEnum):
@@ -359,3 +365,22 @@ def _count_fruitless_terms(state: CoreState) -> int:
         return 0
     count = state.term - max(state.committed_term, state.account.restored_term) - 1
     return count if count < TERM_GAP - 1 else 0  # A forced promotion skips terms.
+
+
+def write_limit_s(layout: Layout | None, *, is_whole_model: bool) -> float:
+    """Returns the time after which one write to a store hangs, in seconds.
+
+    Args:
+        layout: the run's layout; None if the store holds no tensors, as with shards.
+        is_whole_model: True if the write may hold every fragment, instead of only one.
+    """
+    sizes = [0] if layout is None else [x.num_elements for x in layout.fragments]
+    num_bytes = _BYTES_PER_PARAMETER * (sum(sizes) if is_whole_model else max(sizes))
+    return _SHORTEST_HANG_S + num_bytes / _SLOWEST_BYTES_PER_S
+
+
+def describe_hang(waited_s: float, limit_s: float) -> str:
+    """Describes a write that has outlasted its limit; empty for any other."""
+    if waited_s <= limit_s:
+        return ""
+    return f"the store hangs: its disk has not finished a write for {waited_s:.0f} s"

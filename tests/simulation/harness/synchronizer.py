@@ -13,7 +13,8 @@ from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core import effects as fx
 from synchronizer_server.core import election as lease_values
 from synchronizer_server.core import events as ev
-from synchronizer_server.election.leadership import Candidate, Election, Leadership
+from synchronizer_server.core.election import Candidate
+from synchronizer_server.election.leadership import Election, Leadership
 from synchronizer_server.fragments.pending_pushes import PendingPush
 from synchronizer_server.fragments.updates import Update
 from synchronizer_server.leader.dependencies import Resources

@@ -427,7 +427,7 @@ def _standby_proven(data: bytes, challenge: bytes) -> bytes:
         claim=claim_from(answer.challenge.claim), standby_id=message.hello.standby_id,
         leader_nonce=answer.challenge.nonce, standby_nonce=message.hello.nonce,
     )  # fmt: skip
-    message.hello.proof = handshake.standby_signature(KEY)
+    message.hello.proof = handshake.signature("standby", KEY)
     return message.SerializeToString()
 
 

@@ -11,8 +11,8 @@ from typing import NoReturn
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.channel import ChannelOpener, open_channel
 from decoupled_diloco.settings import RunSettings
-from synchronizer_server.core.election import NO_RECORD, Peer, Standing
-from synchronizer_server.election.leadership import Candidate, Election, Leadership
+from synchronizer_server.core.election import NO_RECORD, Candidate, Peer, Standing
+from synchronizer_server.election.leadership import Election, Leadership
 from synchronizer_server.http.history import History
 from synchronizer_server.leader.dependencies import Resources
 from synchronizer_server.node.node import Node

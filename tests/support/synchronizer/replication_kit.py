@@ -375,7 +375,7 @@ class Scripted(rpc.ReplicationServiceServicer):
         )  # fmt: skip
         for message in next(self._streams):
             if message.WhichOneof("kind") == "run":
-                message.run.proof = handshake.leader_signature(self._key)
+                message.run.proof = handshake.signature("leader", self._key)
             yield message
         while self._waits:
             request = await anext(request_iterator, None)
@@ -469,7 +469,7 @@ def signed(
         standby_nonce=new_nonce(),
     )
     return pb.ReplicateHello(
-        nonce=handshake.standby_nonce, proof=handshake.standby_signature(key) if key else b""
+        nonce=handshake.standby_nonce, proof=handshake.signature("standby", key) if key else b""
     )
 
 

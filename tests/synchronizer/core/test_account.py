@@ -119,6 +119,8 @@ def test_learner_rejoins_although_its_discarded_samples_have_a_new_holder():
     assert leases.settle(lambda _: coverage, 1) == (DataRange(0, 4, 8),)
     assert grant(leases, "b").where == DataRange(0, 0, 4)
     assert leases.why_lost("a", ONE, ONE, claimed(claims), may_claim=False) is None
-    assert leases.joined("a", TWO, ONE, claimed(claims)) == 0
+    num_returned = leases.totals.returned
+    leases.joined("a", TWO, ONE, claimed(claims))
+    assert leases.totals.returned == num_returned
     coverage.on_merged(0, 2, 3)
     assert leases.settle(lambda _: coverage, 1) == (DataRange(0, 8, 12),)

@@ -7,8 +7,8 @@ from hypothesis import strategies as st
 from decoupled_diloco.values.versions import Incarnation, Version
 from synchronizer_server.core import effects as ef
 from synchronizer_server.core import events as ev
-from synchronizer_server.core.counters import credible
 from synchronizer_server.core.roster import MOST_STEPS_AHEAD, Learner, Roster
+from synchronizer_server.core.weights import credible
 from tests.support.core.script import ACTIONS, TOKENS, Script, only
 
 FIRST = Incarnation(1, 1)

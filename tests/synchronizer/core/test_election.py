@@ -9,6 +9,7 @@ from decoupled_diloco.errors import Reason
 from synchronizer_server.core.election import (
     AcquireLease,
     AskPeers,
+    Candidate,
     Effect,
     Holder,
     Lead,
@@ -20,7 +21,6 @@ from synchronizer_server.core.election import (
     Role,
     Standing,
     StepDown,
-    promotion_refusal,
 )
 from tests.support.messages import mentions
 
@@ -31,9 +31,10 @@ ME, OTHER = "me", "other"
 
 def started(*, now: float = 0.0, peers: tuple[str, ...] = ("b:1",)) -> LeaseCore:
     """A process that has just started, and has loaded round 10 of term 1."""
-    core = LeaseCore(
-        store_id="mine", leader_id=ME, timeout_s=TIMEOUT_S, address="a:1", peers=peers, now=now
+    candidate = Candidate(
+        run_id="run", store_id="mine", leader_id=ME, address="a:1", key=b"", timeout_s=TIMEOUT_S
     )
+    core = LeaseCore(candidate, peers, now=now)
     core.replica.is_loaded = True
     core.replica.is_intact = True
     core.replica.position = (1, 10)
@@ -377,7 +378,7 @@ def test_a_new_process_waits_for_a_peer_that_may_have_more_rounds(view, answer):
     assert survey(core, view, *answers) == [AskPeers()]
     assert mentions(core.why_waiting, "c:1", "`diloco promote --lost-hub --address a:1`")
     assert "b:1" not in core.why_waiting
-    assert promotion_refusal(core, view, answers, 50.0, has_cut=True) is None
+    assert core.promotion_refusal(view, answers, 50.0, has_cut=True) is None
 
 
 @every_memory

@@ -8,6 +8,7 @@ from synchronizer_server.core.election import (
     TERM_GAP,
     AcquireLease,
     AskPeers,
+    Candidate,
     Holder,
     Lead,
     LeaseCore,
@@ -18,7 +19,6 @@ from synchronizer_server.core.election import (
     RenewLease,
     Role,
     StepDown,
-    promotion_refusal,
 )
 
 TIMEOUT_S = 4.0
@@ -28,10 +28,10 @@ HUB_LEADS = Holder(term=2, leader_id=HUB, address="hub:1")
 
 
 def make(*, forced_term: int = 0) -> LeaseCore:
-    core = LeaseCore(
-        store_id="mine", leader_id=ME, timeout_s=TIMEOUT_S, address="far:1", peers=("hub:1",),
-        now=0.0, forced_term=forced_term,
-    )  # fmt: skip
+    candidate = Candidate(
+        run_id="run", store_id="mine", leader_id=ME, address="far:1", key=b"", timeout_s=TIMEOUT_S
+    )
+    core = LeaseCore(candidate, ("hub:1",), now=0.0, forced_term=forced_term)
     core.replica.position = (2, 10)
     core.replica.is_loaded = True
     return core
@@ -261,7 +261,7 @@ def test_peers_are_asked_for_the_leader_address_while_the_lease_store_is_down():
 def test_promotion_is_refused_when_unsafe_or_unnecessary(
     view: LeaseReading | None, peers: list[Peer], has_cut: bool, reason: Reason | None
 ):
-    why = promotion_refusal(following(), view, peers, 1.0, has_cut=has_cut)
+    why = following().promotion_refusal(view, peers, 1.0, has_cut=has_cut)
     assert (None if why is None else why[0]) == reason
 
 
@@ -269,9 +269,9 @@ def test_promotion_is_refused_while_a_leader_replicates_or_we_lead():
     core = make()
     core.replica.leader_seen_at = 1.0
     for at, reason in ((4.9, Reason.HUB_ANSWERS), (5.0, None)):
-        why = promotion_refusal(core, None, [], at, has_cut=True)
+        why = core.promotion_refusal(None, [], at, has_cut=True)
         assert (None if why is None else why[0]) == reason
-    why = promotion_refusal(promoted(), None, [], 1.0, has_cut=True)
+    why = promoted().promotion_refusal(None, [], 1.0, has_cut=True)
     assert why is not None
     assert why[0] is Reason.LEADS_ALREADY
 
@@ -280,5 +280,5 @@ def test_leader_without_the_lease_may_be_force_promoted():
     """This is its only way to merge again when Redis and the in-sync standby are both lost."""
     core = make()
     core.on_lease_read(reading(Holder(term=3, leader_id=ME), term=3, in_sync={"mine"}), 0.0)
-    assert promotion_refusal(core, None, [], 9.0 + TIMEOUT_S - 0.1, has_cut=True) is not None
-    assert promotion_refusal(core, None, [], 9.0 + TIMEOUT_S, has_cut=True) is None
+    assert core.promotion_refusal(None, [], 9.0 + TIMEOUT_S - 0.1, has_cut=True) is not None
+    assert core.promotion_refusal(None, [], 9.0 + TIMEOUT_S, has_cut=True) is None

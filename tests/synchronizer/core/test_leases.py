@@ -105,7 +105,9 @@ def test_a_process_that_joins_again_keeps_what_it_claims_and_gives_back_what_it_
     again = reloaded(data_leases, length=40, lease_length=4)
     claims = [in_use]
     assert again.why_lost("a", ONE, ONE, claimed(claims), may_claim=False) is None
-    assert again.joined("a", TWO, ONE, claimed(claims)) == 4
+    num_returned = again.totals.returned
+    again.joined("a", TWO, ONE, claimed(claims))
+    assert again.totals.returned == num_returned + 4
     assert again.unnamed.record.returned == (unseen.where,)
     assert [x.lease_id for x in again.unnamed.record.leases] == [used_up.lease_id, in_use.lease_id]
     assert {x.incarnation for x in again.unnamed.record.leases} == {TWO}

@@ -114,7 +114,9 @@ def test_after_a_restore_other_leases_are_free_and_can_be_claimed():
     assert data_leases.unnamed.record.returned == (of_dead.where,)
     again = DataLease(lease_id=3, where=of_dead.where)
     assert why_lost(data_leases, again, ONE, "1.7") == ""
-    assert data_leases.joined("a", Incarnation(2, 2), ONE, claimed([held, again])) == 0
+    num_returned = data_leases.totals.returned
+    data_leases.joined("a", Incarnation(2, 2), ONE, claimed([held, again]))
+    assert data_leases.totals.returned == num_returned
     assert [x.lease_id for x in data_leases.unnamed.record.leases] == [held.lease_id, 3]
     assert data_leases.unnamed.record.returned == ()
 

@@ -41,7 +41,9 @@ def test_a_joiner_with_a_thousand_claims_costs_no_walk_through_all_leases(
     monkeypatch.setattr(DataRange, "common", counted)
     claims = [DataLease(lease_id=i, where=DataRange(0, i, i + 1)) for i in range(1, 1025)]
     assert data_leases.why_lost("late", FIRST, None, claimed(claims), may_claim=True) is None
-    assert data_leases.joined("late", Incarnation(1, 2), FIRST, claimed(claims)) == 0
+    num_returned = data_leases.totals.returned
+    data_leases.joined("late", Incarnation(1, 2), FIRST, claimed(claims))
+    assert data_leases.totals.returned == num_returned
     assert num_compared < 10 * len(claims)
 
 

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.coverage import Coverage
-from synchronizer_server.core.data.marks import Marks, Places
+from synchronizer_server.core.data.holders import Marks, Places
 from synchronizer_server.core.data.records import DataLease, DataRange, WentBack
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.stats.totals import restored_from

@@ -144,28 +144,28 @@ def handshake() -> Handshake:
 def test_a_proof_is_good_for_one_stream_alone(change: str) -> None:
     before = handshake()
     after = CHANGES[change](before)
-    proof = before.standby_signature(KEY)
-    assert before.proves_standby(proof, KEY)
-    assert not after.proves_standby(proof, KEY)
-    assert before.proves_leader(before.leader_signature(KEY), KEY)
-    assert not after.proves_leader(before.leader_signature(KEY), KEY)
+    proof = before.signature("standby", KEY)
+    assert before.proves("standby", proof, KEY)
+    assert not after.proves("standby", proof, KEY)
+    assert before.proves("leader", before.signature("leader", KEY), KEY)
+    assert not after.proves("leader", before.signature("leader", KEY), KEY)
 
 
 def test_signature_is_not_valid_for_another_purpose() -> None:
     both = handshake()
-    assert not both.proves_standby(both.leader_signature(KEY), KEY)
-    assert not both.proves_leader(both.standby_signature(KEY), KEY)
-    for proof in (both.standby_signature(KEY), both.leader_signature(KEY)):
+    assert not both.proves("standby", both.signature("leader", KEY), KEY)
+    assert not both.proves("leader", both.signature("standby", KEY), KEY)
+    for proof in (both.signature("standby", KEY), both.signature("leader", KEY)):
         assert not dataclasses.replace(both.claim, signature=proof).is_signed_with(KEY)
-        assert not both.proves_standby(both.claim.signature, KEY)
+        assert not both.proves("standby", both.claim.signature, KEY)
 
 
 def test_nothing_is_believed_without_a_key_or_a_nonce_of_full_length() -> None:
     both = handshake()
-    assert not both.proves_standby(both.standby_signature(b""), b"")
+    assert not both.proves("standby", both.signature("standby", b""), b"")
     short = dataclasses.replace(both, standby_nonce=bytes(NONCE_BYTES - 1))
-    assert not short.proves_leader(short.leader_signature(KEY), KEY)
-    assert not short.proves_standby(short.standby_signature(KEY), KEY)
+    assert not short.proves("leader", short.signature("leader", KEY), KEY)
+    assert not short.proves("standby", short.signature("standby", KEY), KEY)
 
 
 # -- strangers where a leader should be -----------------------------------------------------------

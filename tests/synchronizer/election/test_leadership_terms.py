@@ -1,10 +1,11 @@
 """A leader's state from one term does not leak into the next."""
 
 import asyncio
+from types import SimpleNamespace
 
 from benchmarks.harness.polling import until
-from synchronizer_server.core.election import Role
-from synchronizer_server.election.leadership import Candidate, Leadership
+from synchronizer_server.core.election import Candidate, Role
+from synchronizer_server.election.leadership import Leadership
 from synchronizer_server.membership.redis_lease import LeaseView
 from tests.simulation.harness.memory_lease import MemoryLease, MemoryLeaseServer
 from tests.support.scripted.environment import virtual
@@ -37,8 +38,7 @@ async def test_an_earlier_in_sync_set_is_not_written_to_an_emptied_lease_store()
     views: list[LeaseView | None] = []
     ticking = asyncio.ensure_future(leadership.run())
     await leadership.until(Role.LEADING)
-    leadership.in_sync = lambda: {"store-b"}
-    leadership.revision = lambda: 7
+    leadership.replication = SimpleNamespace(members={"store-b"}, revision=7)
     leadership.on_lease = views.append
     await until(lambda: views)
     await leadership.give_up("a test")

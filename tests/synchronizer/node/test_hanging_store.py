@@ -15,7 +15,7 @@ from benchmarks.harness.polling import until
 from decoupled_diloco.layout import Strategy, TensorSpec, build_layout
 from decoupled_diloco.rpc.channel import open_channel
 from diloco_fleet.local.plan import free_ports
-from synchronizer_server.core.health.writes import write_limit_s
+from synchronizer_server.core.health.verdict import write_limit_s
 from synchronizer_server.runner import ThreadRunner
 from synchronizer_server.stats.timings import StoreWatch
 from tests.support.synchronizer import shard_kit

@@ -10,7 +10,7 @@ from decoupled_diloco.settings import RunSettings
 from learner_client.transport import run_info
 from learner_client.transport.leaders import LeaderSearch
 from learner_client.transport.runtime import Runtime
-from synchronizer_server.core.health.writes import describe_hang
+from synchronizer_server.core.health.verdict import describe_hang
 from synchronizer_server.leader.status import leader_write_limit_s
 from synchronizer_server.stats.timings import INTERVAL_S
 from tests.simulation.harness.fleet import SimulatedFleet
