@@ -5,8 +5,8 @@ Only a model that cannot fit is refused. Between the least and the usual need th
 
 import logging
 import math
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Collection, Iterator, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -63,12 +63,12 @@ def check_capacity(
     folder = snapshots if shards and isinstance(snapshots, Path) else settings.store
     own = _known(machine.memory_limit(), machine.free_disk(folder))
     holders = {f"shard {x.number} at {x.address}": _space_of(x) for x in shards} or {_ITSELF: own}
-    model = _Model(layout, run, settings.checkpoint_every)
-    pairs = list(zip(holders.items(), model.needs(len(holders)), strict=True))
+    need_of = partial(_need, layout, run, settings.checkpoint_every)
+    needs = [need_of(share) for share in costs.shares(layout, len(holders))]
     for is_fatal in (True, False):
         short = [
             (name, space, need)
-            for (name, space), need in pairs
+            for (name, space), need in zip(holders.items(), needs, strict=True)
             if not space.holds(need.least if is_fatal else need.usual)
         ]
         if not short:
@@ -78,7 +78,7 @@ def check_capacity(
         text = (
             f"{layout.num_parameters:,} parameters {'do' if is_fatal else 'may'} not fit: "
             f"{name}{others} {' and '.join(_shortages(space, need))}; "
-            f"{model.remedy(list(holders.values()))}"
+            f"{_remedy(layout, need_of, holders.values())}"
         )
         if is_fatal:
             logger.error("the run cannot begin: %s", text)
@@ -97,45 +97,34 @@ def has_usual_memory(shards: Sequence[ShardView], layout: Layout, run: RunSettin
     return all(limit >= need for limit, need in zip(limits, needs, strict=True))
 
 
-@dataclass(frozen=True, slots=True)
-class _Model:
-    """The needs of one layout in one run."""
+def _need(layout: Layout, run: RunSettings, checkpoint_every: int, share: tuple[int, int]) -> _Need:
+    """Returns the need of a process that holds one of the `costs.shares`."""
+    num_parameters, _ = share
+    on_disk = float(costs.state_bytes(run))
+    if run.total_global_steps:  # a short run gets by with its seed and its log
+        num_syncs = run.total_global_steps // layout.num_fragments
+        on_disk = min(on_disk, costs.FP32_BYTES + num_syncs * costs.entry_bytes(run))
+    stored = costs.store_bytes(run, checkpoint_every)
+    return _Need(
+        least=Space(costs.least_memory(run, *share), on_disk * num_parameters),
+        usual=Space(costs.usual_memory(run, *share), stored * num_parameters),
+    )
 
-    layout: Layout
-    run: RunSettings
-    checkpoint_every: int
 
-    def needs(self, num_shards: int) -> list[_Need]:
-        """Returns the need of each shard; with 1, the need of a synchronizer without shards."""
-        return [self._need(*x) for x in costs.shares(self.layout, num_shards)]
-
-    def _need(self, num_parameters: int, largest_range: int) -> _Need:
-        run = self.run
-        on_disk = float(costs.state_bytes(self.run))
-        if run.total_global_steps:  # a short run gets by with its seed and its log
-            num_syncs = run.total_global_steps // self.layout.num_fragments
-            on_disk = min(on_disk, costs.FP32_BYTES + num_syncs * costs.entry_bytes(run))
-        least = Space(
-            costs.least_memory(run, num_parameters, largest_range), on_disk * num_parameters
-        )
-        usual = Space(
-            costs.usual_memory(run, num_parameters, largest_range),
-            costs.store_bytes(run, self.checkpoint_every) * num_parameters,
-        )
-        return _Need(least, usual)
-
-    def remedy(self, spaces: Sequence[Space]) -> str:
-        """Names the fewest shards that usually fit if each is as small as the smallest here."""
-        smallest = Space(min(x.memory for x in spaces), min(x.disk for x in spaces))
-        whole = self._need(self.layout.num_parameters, 0).usual
-        ratios = (
-            (whole.memory - costs.PROCESS_BYTES) / max(smallest.memory - costs.PROCESS_BYTES, 1),
-            whole.disk / max(smallest.disk, 1),
-        )
-        for count in range(max(math.ceil(max(ratios)), len(spaces) + 1), MAX_SHARDS + 1):
-            if all(smallest.holds(x.usual) for x in self.needs(count)):
-                return f"give it more, or use {count} shards that each have as much as it has now"
-        return "give it more, because no number of shards of that size would do"
+def _remedy(
+    layout: Layout, need_of: Callable[[tuple[int, int]], _Need], spaces: Collection[Space]
+) -> str:
+    """Names the fewest shards that usually fit if each is as small as the smallest here."""
+    smallest = Space(min(x.memory for x in spaces), min(x.disk for x in spaces))
+    whole = need_of((layout.num_parameters, 0)).usual
+    ratios = (
+        (whole.memory - costs.PROCESS_BYTES) / max(smallest.memory - costs.PROCESS_BYTES, 1),
+        whole.disk / max(smallest.disk, 1),
+    )
+    for count in range(max(math.ceil(max(ratios)), len(spaces) + 1), MAX_SHARDS + 1):
+        if all(smallest.holds(need_of(x).usual) for x in costs.shares(layout, count)):
+            return f"give it more, or use {count} shards that each have as much as it has now"
+    return "give it more, because no number of shards of that size would do"
 
 
 def _space_of(shard: ShardView) -> Space:

@@ -131,7 +131,7 @@ class Snapshots:
 
     def _begin(self, live: Sequence[Learner]) -> None:
         state = self._state
-        step = self._state.committed
+        step = state.committed
         self._next_due = self._due_after(step)
         self.wanted = False
         self._has_tried = True

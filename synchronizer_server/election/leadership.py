@@ -10,7 +10,7 @@ import asyncio
 import logging
 import random
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Sequence
-from dataclasses import dataclass
+from dataclasses import KW_ONLY, dataclass
 from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason
@@ -31,9 +31,12 @@ STOPPING: Final = "the process is stopping"
 
 _REACHABLE: Final = "reachable"
 
-AskPeers = Callable[[], Awaitable[Collection[lease.Peer]]]
+
+async def _nothing(*_: object) -> None:
+    """Does nothing; the default for optional hooks."""
 
 
+@dataclass(eq=False)
 class Leadership:
     """One process's side of the leader election.
 
@@ -43,7 +46,7 @@ class Leadership:
         clock: monotonic seconds.
         forced_term: the persisted term of a forced promotion; 0 for none.
         persist_promotion: persists such a term, so that a restart on this store resumes it.
-        rng: draws the term of a forced promotion; the system's generator by default.
+        rng: draws the term of a forced promotion; the system's generator if it is None.
 
     Attributes:
         replication: has the in-sync set, which a renewal writes to an emptied lease store. It is
@@ -54,26 +57,19 @@ class Leadership:
         num_bad_claims: number of claims that were not signed with the run's key.
     """
 
-    def __init__(
-        self,
-        candidate: Candidate,
-        *,
-        lease_store: RedisLease,
-        peers: Sequence[str],
-        ask_peers: AskPeers,
-        clock: Callable[[], float],
-        forced_term: int = 0,
-        persist_promotion: Callable[[int], Awaitable[None]] | None = None,
-        rng: random.Random | None = None,
-    ) -> None:
-        self._rng = rng or random.SystemRandom()
-        self.candidate = candidate
-        self.lease_store = lease_store
-        self.peers = peers
-        self._ask_peers = ask_peers
-        self._clock = clock
-        self.core = LeaseCore(candidate, peers, now=clock(), forced_term=forced_term)
-        self._persist_promotion = persist_promotion or _nothing
+    candidate: Candidate
+    _: KW_ONLY
+    lease_store: RedisLease
+    peers: Sequence[str]
+    ask_peers: Callable[[], Awaitable[Collection[lease.Peer]]]
+    clock: Callable[[], float]
+    forced_term: int = 0
+    persist_promotion: Callable[[int], Awaitable[None]] = _nothing
+    rng: random.Random | None = None
+
+    def __post_init__(self) -> None:
+        now = self.clock()
+        self.core = LeaseCore(self.candidate, self.peers, now=now, forced_term=self.forced_term)
         self._promotion_lock = asyncio.Lock()
         self._promotion_failure: DilocoError | None = None
         self.replication: ReplicationCore | None = None
@@ -83,7 +79,7 @@ class Leadership:
         self.highest_claim: Claim | None = None
         self._addresses: dict[str, str] = {}
         self._live_term = 0
-        self._waiting_since = clock()
+        self._waiting_since = now
         self._changed = asyncio.Event()
         self._tasks: set[asyncio.Task[None]] = set()
         self._changes = ChangeLogger(logger)
@@ -94,8 +90,8 @@ class Leadership:
         """Ticks the core; runs until cancelled."""
         try:
             while True:
-                self._do(self.core.tick(self._clock()))
-                delay = max(self.core.wake_at() - self._clock(), 0.001)
+                self._do(self.core.tick(self.clock()))
+                delay = max(self.core.wake_at() - self.clock(), 0.001)
                 await is_set_within(self._changed, delay)
         finally:
             for task in self._tasks:
@@ -114,14 +110,14 @@ class Leadership:
 
     def lease_seconds(self) -> float:
         """Returns the seconds for which this process still holds the lease."""
-        return max(self.core.held_until - self._clock(), 0.0) if self.holds() else 0.0
+        return max(self.core.held_until - self.clock(), 0.0) if self.holds() else 0.0
 
     def waiting_seconds(self) -> float:
         """Returns for how long this process has followed the current leader, or known none.
 
         Failed attempts to lead do not restart the count, although they change `why_waiting`.
         """
-        return self._clock() - self._waiting_since
+        return self.clock() - self._waiting_since
 
     @property
     def sees_live_leader(self) -> bool:
@@ -144,7 +140,7 @@ class Leadership:
 
     def holds(self) -> bool:
         """Returns whether this process certainly holds the lease."""
-        return self.core.holds(self._clock())
+        return self.core.holds(self.clock())
 
     def claim(self) -> Claim:
         """Returns this process's claim. Valid only while it leads."""
@@ -168,16 +164,16 @@ class Leadership:
 
     async def peer_positions(self) -> list[tuple[int, int]]:
         """Returns the term and global step of the newest record of each peer that answers."""
-        return [peer.position for peer in await self._ask_peers()]
+        return [peer.position for peer in await self.ask_peers()]
 
     async def why_not_promoted(self, *, has_cut: bool) -> tuple[Reason, str] | None:
         """Queries the lease store and peers, and returns any reason to refuse a promotion."""
-        peers, seen = await asyncio.gather(self._ask_peers(), self._read_lease())
-        return self.core.promotion_refusal(seen, peers, self._clock(), has_cut=has_cut)
+        peers, seen = await asyncio.gather(self.ask_peers(), self._read_lease())
+        return self.core.promotion_refusal(seen, peers, self.clock(), has_cut=has_cut)
 
     async def _read_lease(self) -> LeaseReading | None:
         try:
-            return self._seen(await self.lease_store.read(), self._clock())
+            return self._seen(await self.lease_store.read(), self.clock())
         except DilocoError:
             return None
 
@@ -188,8 +184,9 @@ class Leadership:
             DilocoError: NOT_LEADING if a later term was seen meanwhile, or the error that prevented
                 persisting the promotion.
         """
+        rng = self.rng or random.SystemRandom()
         self._promotion_failure = None
-        self._do(self.core.force_promotion(self._rng.randrange(lease.SPREAD)))
+        self._do(self.core.force_promotion(rng.randrange(lease.SPREAD)))
         while self.core.promotion.wanted:
             await self._changed.wait()
         if self._promotion_failure is not None:
@@ -296,7 +293,7 @@ class Leadership:
         """Records the term whose leader is known to be alive; 0 for none."""
         if term != self._live_term:
             self._live_term = term
-            self._waiting_since = self._clock()
+            self._waiting_since = self.clock()
 
     def _on_holder_seen(self, holder: Holder | None) -> None:
         if self.core.role is Role.FOLLOWING or self._live_term != self.core.term:
@@ -318,7 +315,7 @@ class Leadership:
             try:
                 if term:
                     await self.before_acquire()
-                await self._persist_promotion(term)
+                await self.persist_promotion(term)
             except DilocoError as error:
                 self._changes.log(
                     "promotion", str(error.reason), error.message, level=logging.ERROR
@@ -353,13 +350,13 @@ class Leadership:
         )
 
     async def _ask(self, question: Awaitable[LeaseView]) -> None:
-        asked_at = self._clock()
+        asked_at = self.clock()
         try:
             view = await question
         except DilocoError as error:
             self._changes.log("Redis", str(error.reason), error.message, level=logging.WARNING)
             self._on_holder_seen(None)
-            self._do(self.core.on_no_answer(self._clock()))
+            self._do(self.core.on_no_answer(self.clock()))
             if self.core.role is Role.LEADING:
                 self.on_lease(None)
         else:
@@ -372,9 +369,9 @@ class Leadership:
         seen = self._seen(view, asked_at)
         self._on_holder_seen(None if seen is None else seen.holder)
         if seen is None:
-            self._do(self.core.on_foreign_lease(self._clock()))
+            self._do(self.core.on_foreign_lease(self.clock()))
             return
-        self._do(self.core.on_lease_read(seen, self._clock()))
+        self._do(self.core.on_lease_read(seen, self.clock()))
         if self.core.role is Role.LEADING:
             # The in-sync set of a term before the forced promotion does not apply to this leader.
             is_ours = view.term >= self.core.term or not self.core.is_forced
@@ -395,7 +392,7 @@ class Leadership:
         )
 
     async def _peers(self) -> None:
-        self._do(self.core.on_peers(await self._ask_peers(), self._clock()))
+        self._do(self.core.on_peers(await self.ask_peers(), self.clock()))
         self._wake()
 
 
@@ -416,7 +413,3 @@ class Election:
     def addresses(self) -> tuple[str, ...]:
         """The advertised addresses of all synchronizers, this one first."""
         return self.leadership.candidate.address, *self.leadership.peers
-
-
-async def _nothing(*_: object) -> None:
-    """Does nothing; the default for optional hooks."""

@@ -3,6 +3,7 @@
 import asyncio
 import logging
 from collections.abc import Callable, Collection, Sequence
+from dataclasses import KW_ONLY, dataclass, field
 from typing import Final
 
 import grpc
@@ -22,68 +23,56 @@ logger = logging.getLogger(__name__)
 _DEADLINE_S: Final = 2.0
 
 
+@dataclass(eq=False)
 class PeerClient:
     """Queries peers, and trusts only those that prove that they hold the run's key.
 
-    Args:
+    Attributes:
         addresses: ``host:port`` of each peer.
         on_claim: called with each claim and its address; returns whether the claim is signed.
         known: returns the current leader's claim, if known. Every request carries it to the peer.
-
-    Attributes:
         num_unproven: number of answers without a valid signature for their request.
     """
 
-    def __init__(
-        self,
-        addresses: Sequence[str],
-        *,
-        run_id: str,
-        key: bytes,
-        on_claim: Callable[[Claim, str], bool],
-        security: Security,
-        known: Callable[[], Claim | None] = lambda: None,
-        opener: ChannelOpener = open_channel,
-    ) -> None:
-        self._opener = opener
-        self._addresses = addresses
-        self._run_id = run_id
-        self._key = key
-        self._on_claim = on_claim
-        self._security = security
-        self._known = known
-        self._examiners = {peer: Examiner(parse_address(peer), security) for peer in addresses}
+    addresses: Sequence[str]
+    _: KW_ONLY
+    run_id: str
+    key: bytes = field(repr=False)
+    on_claim: Callable[[Claim, str], bool]
+    security: Security
+    known: Callable[[], Claim | None] = lambda: None
+    opener: ChannelOpener = open_channel
+    num_unproven: int = 0
+
+    def __post_init__(self) -> None:
+        self._examiners = {x: Examiner(parse_address(x), self.security) for x in self.addresses}
         self._changes = ChangeLogger(logger)
-        self.num_unproven = 0
 
     async def ask(self) -> Collection[Peer]:
         """Returns the state of each peer that answers with a valid signature."""
-        answers = await asyncio.gather(*(self._status(address) for address in self._addresses))
-        peers = []
-        for address, status in zip(self._addresses, answers, strict=True):
-            if status is None:
-                continue
-            leads = None
-            claim = claim_from(status.claim)
-            is_leading = status.role == "leading"
-            # A standby's claim counts too: it may know a term that no other process does, and
-            # that term must not be reused.
-            if self._on_claim(claim, address if is_leading else "") and is_leading:
-                leads = Holder(term=claim.term, leader_id=claim.leader_id, address=address)
-            peer = Peer(
-                address=address,
-                position=(status.record_term, status.global_step),
-                standing=_standing_of(status),
-                leads=leads,
-                copied_to=frozenset(status.copied_to),
-            )
-            peers.append(peer)
-        return peers
+        statuses = await asyncio.gather(*map(self._status, self.addresses))
+        answers = zip(self.addresses, statuses, strict=True)
+        return [self._peer_from(address, x) for address, x in answers if x is not None]
+
+    def _peer_from(self, address: str, status: admin_pb2.GetStatusResponse) -> Peer:
+        claim = claim_from(status.claim)
+        is_leading = status.role == "leading"
+        # A standby's claim counts too: it may know a term that no other process does, and that
+        # term must not be reused.
+        leads = self.on_claim(claim, address if is_leading else "") and is_leading
+        holder = Holder(term=claim.term, leader_id=claim.leader_id, address=address)
+        return Peer(
+            address=address,
+            position=(status.record_term, status.global_step),
+            standing=_standing_of(status),
+            leads=holder if leads else None,
+            copied_to=frozenset(status.copied_to),
+        )
 
     async def _status(self, address: str) -> admin_pb2.GetStatusResponse | None:
-        channel = self._opener(address, "peers", self._security)
+        channel = self.opener(address, "peers", self.security)
         nonce = new_nonce()
-        claim = self._known()
+        claim = self.known()
         try:
             stub = admin_pb2_grpc.AdminServiceStub(channel)
             request = admin_pb2.GetStatusRequest(
@@ -97,14 +86,14 @@ class PeerClient:
             return None
         finally:
             await channel.close()
-        if proves_status(status, self._key, run_id=self._run_id, nonce=nonce):
+        if proves_status(status, self.key, run_id=self.run_id, nonce=nonce):
             self._changes.forget(address)
-            status.copied_to[:] = proven_copies(status, self._key, nonce)
+            status.copied_to[:] = proven_copies(status, self.key, nonce)
             return status
         self.num_unproven += 1
         self._changes.log(
             address, "BAD_CLAIM",
-            f"this peer did not prove that it holds the key of run {self._run_id!r}, so its status "
+            f"this peer did not prove that it holds the key of run {self.run_id!r}, so its status "
             "is ignored; give all synchronizers the same key file",
             level=logging.WARNING,
         )  # fmt: skip

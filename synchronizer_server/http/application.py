@@ -3,6 +3,7 @@
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable
+from dataclasses import dataclass
 from functools import cached_property, partial
 from importlib import resources
 from pathlib import PurePath
@@ -55,6 +56,7 @@ _READ_ONLY: Final = ("GET", "HEAD")
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 
+@dataclass(eq=False)
 class Pages:
     """Handles HTTP requests.
 
@@ -66,19 +68,14 @@ class Pages:
         on_stream: called with a request that becomes an event stream.
     """
 
-    def __init__(
-        self,
-        sources: Sources,
-        address: Address,
-        is_serving: Callable[[], bool],
-        on_stream: Callable[[web.Request], None],
-    ) -> None:
-        self.frames = Feed(partial(sample_frame, sources), PAUSE_S)
+    sources: Sources
+    address: Address
+    is_serving: Callable[[], bool]
+    on_stream: Callable[[web.Request], None]
+
+    def __post_init__(self) -> None:
+        self.frames = Feed(partial(sample_frame, self.sources), PAUSE_S)
         self._metrics = Feed(self._sample_metrics, PAUSE_S)
-        self._sources = sources
-        self._is_local = is_loopback(address)
-        self._is_serving = is_serving
-        self.on_stream = on_stream
         self._failure = ""
         self.num_viewers = 0
         """Number of open event streams."""
@@ -105,7 +102,7 @@ class Pages:
             raise web.HTTPMethodNotAllowed(
                 request.method, _READ_ONLY, text="this page is read-only"
             )
-        if self._is_local and not is_local_name(request.headers.get("Host", "")):
+        if is_loopback(self.address) and not is_local_name(request.headers.get("Host", "")):
             raise web.HTTPMisdirectedRequest(text="use the host name localhost or 127.0.0.1")
         try:
             return await handler(request)
@@ -130,7 +127,7 @@ class Pages:
         return web.Response(body=seen.body, content_type="application/json")
 
     def _sample_metrics(self) -> Finish[bytes]:
-        render = self._sources.metrics()
+        render = self.sources.metrics()
         return lambda least_s: (render(), least_s)
 
     async def _scrape(self, _: web.Request) -> web.Response:
@@ -143,15 +140,15 @@ class Pages:
         Liveness probes ask the plain route, and a restart would not mend the disk.
         """
         checks_store = "store" in request.query.getall("check", ())
-        return self._answer_probe(self._sources.node.resources.store_hang() if checks_store else "")
+        return self._answer_probe(self.sources.node.resources.store_hang() if checks_store else "")
 
     async def _readiness(self, _: web.Request) -> web.Response:
         """Reports ready if this process leads or can take over. Rolling restarts rely on it."""
-        node = self._sources.node
+        node = self.sources.node
         return self._answer_probe(node.resources.store_hang() or node.why_not_ready())
 
     def _answer_probe(self, problem: str) -> web.Response:
-        problem = problem if self._is_serving() else "stopping"
+        problem = problem if self.is_serving() else "stopping"
         return web.Response(text=f"{problem or 'serving'}\n", status=503 if problem else 200)
 
     async def _events(self, request: web.Request) -> web.StreamResponse:
@@ -190,7 +187,7 @@ class Pages:
     @cached_property
     def _last_frame(self) -> Frame:
         """The state at the process's stop, without which a viewer could miss the run's end."""
-        return sample_frame(self._sources)(PAUSE_S)[0]
+        return sample_frame(self.sources)(PAUSE_S)[0]
 
     async def _send_frames(
         self, request: web.Request, response: web.StreamResponse, *, is_packed: bool

@@ -71,9 +71,7 @@ end
 """
 )
 
-_CLAIM: Final = (
-    _STATE
-    + """
+_CLAIM: Final = """
 local claimed = tonumber(ARGV[2])
 local mine = held ~= nil
 for i = 1, 4 do mine = mine and held[i] == ARGV[i] end
@@ -94,18 +92,15 @@ local function stored_revision()
   return revision
 end
 """
-)
 
-READ: Final = _STATE + "return view()"
+READ: Final = "return view()"
 """Returns four values, each of which may be nil.
 
 They are the holder's fields with its milliseconds left, the term, the in-sync list, and the
 server's id with its uptime in seconds. The last is nil if the user may not call ``INFO``.
 """
 
-ACQUIRE: Final = (
-    _CLAIM
-    + """
+ACQUIRE: Final = """
 local surveyed = tonumber(ARGV[8])
 local may = surveyed == term
 for _, id in ipairs(not surveyed and in_sync or {}) do may = may or id == ARGV[7] end
@@ -117,12 +112,9 @@ elseif not held and term < claimed and may then
 end
 return view()
 """
-)
 """ARGV: claim, standby id, optional surveyed term. Returns as ``READ``."""
 
-RENEW: Final = (
-    _CLAIM
-    + """
+RENEW: Final = """
 local free = mine or not held or (ARGV[9] == 'depose' and to_term(held[2]) < claimed)
 if free and term <= claimed then
   local is_old = term < claimed or not in_sync or stored_revision() < tonumber(ARGV[8])
@@ -131,25 +123,21 @@ if free and term <= claimed then
 end
 return view()
 """
-)
 """ARGV: claim, in-sync set as JSON, revision, optional ``depose``. Returns as ``READ``.
 
 ``depose`` also takes the lease from a holder of a lower term.
 """
 
-SET_IN_SYNC: Final = (
-    _CLAIM
-    + """
+SET_IN_SYNC: Final = """
 if held and not mine then return 0 end
 if (knows and term ~= claimed) or term > claimed then return 0 end
 if stored_revision() > tonumber(ARGV[8]) then return 0 end
 write(ARGV[7], ARGV[8])
 return 1
 """
-)
 """ARGV: claim, in-sync set as JSON, revision. Returns 1 if the set was written."""
 
-RELEASE: Final = _CLAIM + "if mine then redis.call('DEL', KEYS[1]) end return 0"
+RELEASE: Final = "if mine then redis.call('DEL', KEYS[1]) end return 0"
 """ARGV: claim."""
 
 
@@ -194,7 +182,7 @@ class RedisLease:
 
     async def read(self) -> LeaseView:
         """Returns the current state."""
-        return self._view(await self._run(READ))
+        return self._view(await self._client.run(_STATE + READ, self._keys, replicated=True))
 
     async def acquire(
         self, claim: Claim, *, address: str, timeout_s: float, standby_id: str,
@@ -216,9 +204,9 @@ class RedisLease:
         Returns:
             The state afterwards. The lease was acquired if ``holder == claim``.
         """
-        args = [*self._claimed(claim), address, _milliseconds(timeout_s), standby_id]
-        args.append("" if surveyed_term is None else surveyed_term)
-        return self._view(await self._run(ACQUIRE, *args))
+        surveyed = "" if surveyed_term is None else surveyed_term
+        args = (address, _milliseconds(timeout_s), standby_id, surveyed)
+        return self._view(await self._run(ACQUIRE, claim, *args))
 
     async def renew(
         self, claim: Claim, *, address: str, timeout_s: float, in_sync: Collection[str],
@@ -243,9 +231,8 @@ class RedisLease:
             The state afterwards. The lease is held if ``holder == claim``.
         """
         assert 0 <= revision <= MAX_EXACT, f"revision {revision}"
-        args = [*self._claimed(claim), address, _milliseconds(timeout_s)]
-        args += [_listed(in_sync), revision, "depose" if deposes else ""]
-        return self._view(await self._run(RENEW, *args))
+        args = (_listed(in_sync), revision, "depose" if deposes else "")
+        return self._view(await self._run(RENEW, claim, address, _milliseconds(timeout_s), *args))
 
     async def set_in_sync(
         self, claim: Claim, standby_ids: Collection[str], *, revision: int
@@ -257,21 +244,19 @@ class RedisLease:
         therefore cannot undo a later one.
         """
         assert 1 <= revision <= MAX_EXACT, f"revision {revision}"
-        args = [*self._claimed(claim), "", 0, _listed(standby_ids), revision]
-        return await self._run(SET_IN_SYNC, *args) == 1
+        return await self._run(SET_IN_SYNC, claim, "", 0, _listed(standby_ids), revision) == 1
 
     async def release(self, claim: Claim) -> None:
         """Releases the lease if this claim holds it. The term and the in-sync set remain."""
-        await self._run(RELEASE, *self._claimed(claim))
+        await self._run(RELEASE, claim)
 
-    async def _run(self, script: str, *args: str | int) -> object:
-        return await self._client.run(script, self._keys, *args, replicated=True)
-
-    def _claimed(self, claim: Claim) -> list[str | int]:
+    async def _run(self, script: str, claim: Claim, *args: str | int) -> object:
+        """Runs a script that acts for a claim, after the definitions that all of these share."""
         assert claim.run_id == self._client.run_id, "a lease serves one run"
         assert 1 <= claim.term <= MAX_EXACT, f"term {claim.term}"
         assert 0 < len(claim.leader_id) <= _MAX_TEXT, "a leader has an id"
-        return [claim.run_id, claim.term, claim.leader_id, claim.signature.hex()]
+        args = (claim.run_id, claim.term, claim.leader_id, claim.signature.hex(), *args)
+        return await self._client.run(_STATE + _CLAIM + script, self._keys, *args, replicated=True)
 
     def _view(self, answer: object) -> LeaseView:
         client = self._client

@@ -21,13 +21,10 @@ end
 """
 """A Lua function that parses a term."""
 
-_FENCE: Final = (
-    TERM
-    + """
+_FENCE: Final = """
 local ours = redis.call('GET', KEYS[3])
 if ours and to_term(ours) > tonumber(ARGV[1]) then return {0, ours} end
 """
-)
 
 _COMMON: Final = """
 local time = redis.call('TIME')
@@ -60,10 +57,16 @@ local function members(latest)
 end
 """
 
-GRANT: Final = (
-    _FENCE
-    + _COMMON
-    + """
+
+def _writing(body: str) -> str:
+    return TERM + _FENCE + body
+
+
+def _on_members(body: str) -> str:
+    return _writing(_COMMON + body)
+
+
+GRANT: Final = _on_members("""
 local term, number = known(ARGV[2])
 local new_term, new_number = tonumber(ARGV[1]), tonumber(ARGV[3])
 if term and (term > new_term or number > new_number
@@ -71,14 +74,10 @@ if term and (term > new_term or number > new_number
   return {1, string.format('%.0f.%.0f', term, number)}
 end
 return {1, mark(ARGV[2], new_term, new_number)}
-"""
-)
+""")
 """ARGV: term, learner id, number. Result: that incarnation, or the stored one that blocks it."""
 
-HEARTBEAT: Final = (
-    _FENCE
-    + _COMMON
-    + """
+HEARTBEAT: Final = _on_members("""
 local at = string.format('%.0f', now)
 for i = 2, #ARGV, 3 do
   if redis.call('HGET', KEYS[1], ARGV[i]) == ARGV[i + 1] .. '.' .. ARGV[i + 2] then
@@ -92,8 +91,7 @@ for i = 2, #ARGV, 3 do
   end
 end
 return {1, 0}
-"""
-)
+""")
 """ARGV: term, then learner id, term and number for each learner."""
 
 READ_BACK: Final = (
@@ -108,47 +106,31 @@ return {redis.call('GET', KEYS[4]), redis.call('GET', KEYS[5]), members('+inf'),
 Each member is its id, its incarnation and its age in microseconds.
 """
 
-EXPIRE: Final = (
-    _FENCE
-    + _COMMON
-    + """
+EXPIRE: Final = _on_members("""
 local silent = members(string.format('(%.0f', now - tonumber(ARGV[2])))
 for i = 1, #silent, 3 do redis.call('ZREM', KEYS[2], silent[i]) end
 return {1, silent}
-"""
-)
+""")
 """ARGV: term, age in microseconds to exceed. Result: the removed members, as ``READ_BACK``."""
 
-REMOVE: Final = (
-    _FENCE
-    + """
+REMOVE: Final = _writing("""
 if redis.call('HGET', KEYS[1], ARGV[2]) ~= ARGV[3] then return {1, 0} end
 return {1, redis.call('ZREM', KEYS[2], ARGV[2])}
-"""
-)
+""")
 """ARGV: term, learner id, incarnation. Result: 1 if a member was removed."""
 
-MARK_DRAINED: Final = (
-    _FENCE
-    + """
+MARK_DRAINED: Final = _writing("""
 return {1, redis.call('ZADD', KEYS[6], 0, ARGV[1] .. '.' .. ARGV[3] .. ' ' .. ARGV[2])}
-"""
-)
+""")
 """ARGV: term, learner id, number."""
 
-SET_QUORUM: Final = (
-    _FENCE
-    + """
+SET_QUORUM: Final = _writing("""
 redis.call('SET', KEYS[4], ARGV[2])
 return {1, 0}
-"""
-)
+""")
 """ARGV: term, K."""
 
-MARK_SEEDED: Final = (
-    _FENCE
-    + """
+MARK_SEEDED: Final = _writing("""
 return {1, redis.call('SETNX', KEYS[5], ARGV[1])}
-"""
-)
+""")
 """ARGV: term. Result: 1 for the first caller only."""
