@@ -13,6 +13,7 @@ from learner_client.data.mixture import Mixture
 from learner_client.island.data import BlockDealer
 from learner_client.sync.lease_messages import add_places
 from synchronizer_server.core.coverage import Coverage
+from synchronizer_server.core.data.holders import Places
 from synchronizer_server.core.data.leases import DataLeases
 from synchronizer_server.rpc.convert import places_from
 
@@ -59,7 +60,7 @@ class Fleet:
         add_places(report, site.data.trained().places)
         places = places_from(report)
         step = len(site.batches)
-        self.leases.reported(name, _FIRST, local_step=step, lease_id=0, position=0, named=places)
+        self.leases.reported(name, _FIRST, step, Places((0, 0), places))
         if step > _SETTINGS.sync_interval:
             site.coverage.on_merged(0, site.num_merged, site.num_merged + 1)
             site.num_merged += 1

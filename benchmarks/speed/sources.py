@@ -26,6 +26,7 @@ from learner_client.data.leases.values import Lease
 from learner_client.data.mixture import Mixture
 from learner_client.sync.lease_messages import add_places
 from synchronizer_server.core.coverage import Coverage
+from synchronizer_server.core.data.holders import Places
 from synchronizer_server.core.data.leases import DataLeases
 from synchronizer_server.core.records import AccountRecord, RoundRecord
 from synchronizer_server.core.synchronizer import SynchronizerCore
@@ -108,10 +109,8 @@ class LeasingFleet:
             self._leases.reported(
                 name,
                 FIRST,
-                local_step=self._step,
-                lease_id=report.data_lease_id,
-                position=report.data_position,
-                named=places_from(report),
+                self._step,
+                Places((report.data_lease_id, report.data_position), places_from(report)),
             )
         self._grant(name, data)
 

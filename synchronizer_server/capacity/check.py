@@ -61,7 +61,8 @@ def check_capacity(
     # With shards, the only large files that this process sees are those of snapshots.
     snapshots = settings.snapshots
     folder = snapshots if shards and isinstance(snapshots, Path) else settings.store
-    own = _known(machine.memory_limit(), machine.free_disk(folder))
+    free = machine.free_disk(folder)
+    own = Space(machine.memory_limit() or math.inf, math.inf if free is None else free)
     holders = {f"shard {x.number} at {x.address}": _space_of(x) for x in shards} or {_ITSELF: own}
     need_of = partial(_need, layout, run, settings.checkpoint_every)
     needs = [need_of(share) for share in costs.shares(layout, len(holders))]
@@ -129,12 +130,8 @@ def _remedy(
 
 def _space_of(shard: ShardView) -> Space:
     info = shard.info
-    disk = info.disk_free_bytes if info.HasField("disk_free_bytes") else None
-    return _known(info.memory_limit_bytes or None, disk)
-
-
-def _known(memory: int | None, disk: int | None) -> Space:
-    return Space(*(math.inf if x is None else x for x in (memory, disk)))
+    disk = info.disk_free_bytes if info.HasField("disk_free_bytes") else math.inf
+    return Space(info.memory_limit_bytes or math.inf, disk)
 
 
 def _shortages(space: Space, need: _Need) -> Iterator[str]:

@@ -7,8 +7,7 @@ all records share one table of the departed. Any news of a learner makes it rece
 """
 
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
-from typing import Final
+from typing import Final, NamedTuple
 
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core.account import Account
@@ -19,8 +18,7 @@ DEPART_TOGETHER: Final = 16
 """Learners depart in groups of at least this many, because each change rewrites the whole table."""
 
 
-@dataclass(frozen=True, slots=True)
-class Departed:
+class Departed(NamedTuple):
     """What rounds need of the departed learners, computed once for each change.
 
     Attributes:

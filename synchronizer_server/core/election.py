@@ -299,27 +299,12 @@ class ForcedPromotion:
     wanted: int = 0
     begun: int = 0
 
-    def on_persisted(self, term: int) -> bool:
-        """Records a persisted term (0: cleared) and returns whether to lead it now."""
-        if not term:
-            self.term = 0
-        if not term or term != self.wanted:
-            return False  # voided meanwhile; clearing it has been requested
-        self.term = term
-        self.wanted = 0
-        return True
-
     def void(self) -> list[Effect]:
         """Cancels the promotion, because a later term exists or our store cannot lead."""
         if not self.term and not self.wanted:
             return []
         self.term = self.wanted = 0
         return [PersistPromotion(0)]
-
-    def on_claim(self, term: int) -> list[Effect]:
-        """Voids the promotion if another process claims a higher term."""
-        known = self.wanted - 1 if self.wanted else self.term
-        return self.void() if known and term > known else []
 
 
 class LeaseCore:
@@ -412,7 +397,7 @@ class LeaseCore:
 
     def is_vouched_for(self, reading: LeaseReading) -> bool:
         """Whether the lease store lists our store as in sync, and can be believed."""
-        return self._is_listed(reading) and self.trusts(reading)
+        return self.store_id in (reading.in_sync or ()) and self.trusts(reading)
 
     def trusts(self, reading: LeaseReading) -> bool:
         """Whether every store in the in-sync set certainly has every published round."""
@@ -434,9 +419,6 @@ class LeaseCore:
         if self._reading is None:
             return Standing.LOADING  # Only the lease store can tell the other two apart.
         return Standing.UNKNOWN if self._is_excluded(self._reading) else Standing.EMPTY
-
-    def _is_listed(self, reading: LeaseReading) -> bool:
-        return self.store_id in (reading.in_sync or ())
 
     def _is_excluded(self, reading: LeaseReading) -> bool:
         return reading.in_sync is not None and self.store_id not in reading.in_sync
@@ -554,7 +536,8 @@ class LeaseCore:
         if self.role is Role.LEADING and holder.term == self.term and holder.leader_id:
             # Two leaders share a term. Step down, so that the next election picks a higher one.
             return self._overtaken(f"{holder.leader_id} claims term {holder.term}, too")
-        return self.promotion.on_claim(holder.term)
+        forced = self.promotion.wanted - 1 if self.promotion.wanted else self.promotion.term
+        return self.promotion.void() if 0 < forced < holder.term else []
 
     def defer_to_peers(self, reason: str, now: float) -> None:
         """Lets other synchronizers acquire the lease first, for one lease timeout."""
@@ -635,8 +618,12 @@ class LeaseCore:
 
     def on_promotion_persisted(self, term: int) -> list[Effect]:
         """Starts leading the persisted term; 0 confirms that the promotion was cleared."""
-        if not self.promotion.on_persisted(term):
-            return []
+        if not term:
+            self.promotion.term = 0
+        if not term or term != self.promotion.wanted:
+            return []  # voided meanwhile; clearing it has been requested
+        self.promotion.term = term
+        self.promotion.wanted = 0
         self.role = Role.LEADING
         self.term = term
         self.why_waiting = f"starting term {term} by forced promotion"

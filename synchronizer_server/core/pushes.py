@@ -144,7 +144,7 @@ class PushHandler:
             if pending.header and (verdict := self._check_base(pending.header)):
                 self._take_out(round_, name, verdict)
             elif pending.staged is not None:
-                self.on_staged(pending.staged, self.state.roster.find(name), now)
+                self.on_staged(pending.staged, self.state.roster.find(name))
 
     def drop_early(self, learner_id: str | None = None, fragment: int | None = None) -> None:
         """Drops the early pushes of a learner and of a fragment. None stands for all."""
@@ -168,9 +168,7 @@ class PushHandler:
             pending.staged_bytes = event.staged_bytes
             pending.progressed_at = self.state.now
 
-    def on_staged(
-        self, event: ev.PushStaged | ev.PushRelayed, sender: Learner | None, now: float
-    ) -> bool:
+    def on_staged(self, event: ev.PushStaged | ev.PushRelayed, sender: Learner | None) -> bool:
         """Accepts or refuses a push that is complete and valid. A relayed push is only weighed.
 
         Returns True if it is accepted and its round still waits for other pushes.
@@ -203,13 +201,13 @@ class PushHandler:
             round_.above_bound.add(key.learner_id)
             self._take_out(round_, key.learner_id, _refused(Reason.NORM_BOUND, message))
             return False
-        header = self._clamp_counters(pending.header, sender, now)
+        header = self._clamp_counters(pending.header, sender)
         weighed = self._weigh(header, event.norm)
         if type(event) is ev.PushRelayed:
             pending.weighed = weighed
             return False
         # The base check still holds, because only this round can change the fragment.
-        self._accept(round_, sender, weighed, now)
+        self._accept(round_, sender, weighed)
         return bool(round_.pending)
 
     def _weigh(self, header: ev.PushOpened, norm: float) -> Weighed:
@@ -231,7 +229,7 @@ class PushHandler:
                 return
             pushes.append((round_, sender, pending.weighed))
         for push in pushes:
-            self._accept(*push, self.state.now)
+            self._accept(*push)
 
     def review_norms(self, round_: Round) -> int:
         """Counts a failure for each refused norm that the rest of the round did not share.
@@ -428,10 +426,11 @@ class PushHandler:
         if len(self._answers) > _MAX_ANSWERS:
             self._answers.popitem(last=False)
 
-    def _accept(self, round_: Round, learner: Learner, weighed: Weighed, now: float) -> None:
+    def _accept(self, round_: Round, learner: Learner, weighed: Weighed) -> None:
         header, norm, weight = weighed
         key = header.key
         state = self.state
+        now = state.now
         name, incarnation, global_step, fragment = key
         pending = round_.pending.pop(name)
         if pending.is_early:
@@ -464,16 +463,14 @@ class PushHandler:
         self._remember(key, _ACCEPTED_BEFORE)
         state.effects.append(fx.AcceptPush(key, weight, rebase))
 
-    def _clamp_counters(
-        self, claimed: ev.PushOpened, learner: Learner, now: float
-    ) -> ev.PushOpened:
+    def _clamp_counters(self, claimed: ev.PushOpened, learner: Learner) -> ev.PushOpened:
         """Returns the header with clamped counters, and reports when clamping starts."""
         state = self.state
         if is_plainly_credible(claimed, learner, state.roster.least_tokens_per_step()):
             learner.counters_cut = False
             return claimed
         header = credible(
-            claimed, learner, state.roster.taking_part(), step_s=state.pace.step_s, now=now
+            claimed, learner, state.roster.taking_part(), step_s=state.pace.step_s, now=state.now
         )
         cut = header != claimed
         if cut and not learner.counters_cut:

@@ -72,14 +72,14 @@ class Recovery:
     is_copying: bool = False
 
     @property
-    def donor_id(self) -> str:
-        """The id of the current donor; empty without one."""
-        return "" if self.donor is None else self.donor[0]
+    def donor_id(self) -> str | None:
+        """The id of the current donor."""
+        return None if self.donor is None else self.donor[0]
 
     @property
-    def sender_id(self) -> str:
+    def sender_id(self) -> str | None:
         """The id of the current donor, until it has sent everything."""
-        return "" if self.phase is Phase.DELIVERING else self.donor_id
+        return None if self.phase is Phase.DELIVERING else self.donor_id
 
 
 class RecoveryTracker:
@@ -257,6 +257,7 @@ class RecoveryTracker:
         return max(limit_s, min(state.settings.heartbeat_timeout_s, state.settings.push_timeout_s))
 
     def _drop_donor(self, recovery: Recovery, reason: Reason, message: str) -> None:
+        assert recovery.donor_id is not None, "there is one to drop"
         dropped = DropDonor(recovery.request.recovery_id, recovery.donor_id, reason, message)
         self._state.effects.append(dropped)
         recovery.donor = None

@@ -129,7 +129,6 @@ class ReplicationCore:
         may_be_in_sync: stores that the lease store might list, excluding our own.
         members: the stores in ``may_be_in_sync`` that this term inherited or added, and has not
             removed since.
-        num_unsafe: released rounds that a failover could lose.
         notified: the in-sync status last sent to each standby.
         revision: number of the newest `WriteInSync` of this term; 0 before the first.
         is_writing: whether that write is in flight.
@@ -149,7 +148,6 @@ class ReplicationCore:
     standbys: dict[str, Standby] = field(default_factory=dict)
     may_be_in_sync: set[str] = field(default_factory=set)
     members: set[str] = field(default_factory=set)
-    num_unsafe: int = 0
     notified: dict[str, bool] = field(default_factory=dict)
     revision: int = 0
     is_writing: bool = False
@@ -438,7 +436,6 @@ class ReplicationCore:
         release = Release(self._waiting, safe, bool(acked))
         self.published = self._waiting
         self._waiting = None
-        self.num_unsafe += not safe
         effects: list[Effect] = [Hold("", "")] if self._hold else []
         self._hold = ""
         return [*effects, release]

@@ -31,7 +31,7 @@ from synchronizer_server.core.pushes import PushHandler, dropped
 from synchronizer_server.core.roster import Learner
 from synchronizer_server.core.rounds import Pending, Round, RoundInput, RoundState
 from synchronizer_server.core.spans import SpanPlanner
-from synchronizer_server.core.state import CoreState, RollBackOrder
+from synchronizer_server.core.state import CoreState
 
 
 class Scheduler:
@@ -377,8 +377,7 @@ class Scheduler:
         """Orders a rollback, which the fragment's next round carries out."""
         target = self.state.lineage.before(event.fragment)
         assert target is not None, "checked where it was ordered"
-        order = RollBackOrder(target=target, reason=event.reason)
-        self.state.roll_backs.setdefault(event.fragment, order)
+        self.state.roll_backs.setdefault(event.fragment, (target, event.reason))
 
     def _roll_back(self, round_: Round, now: float) -> bool:
         """Turns a round into a rollback of its fragment. Returns False if none applies.
@@ -387,26 +386,25 @@ class Scheduler:
         fragment's next round then does the rollback.
         """
         state = self.state
-        order = state.roll_backs.get(round_.fragment)
         free = round_.collecting or round_.state is RoundState.PULLING
-        if order is None or round_.accepted or not free:
+        if round_.fragment not in state.roll_backs or round_.accepted or not free:
             return False
-        del state.roll_backs[round_.fragment]
+        target, reason = state.roll_backs.pop(round_.fragment)
         # Rounds of this fragment were published after the order, and have displaced the target.
-        if not state.lineage.retains(round_.fragment, order.target):
-            message = f"version {order.target} of fragment {round_.fragment} is no longer retained"
+        if not state.lineage.retains(round_.fragment, target):
+            message = f"version {target} of fragment {round_.fragment} is no longer retained"
             state.effects.append(fx.RollBackFailed(fragment=round_.fragment, message=message))
             return True
         self.pushes.drop_early(fragment=round_.fragment)
         for learner_id in list(round_.pending):
-            why = f"an operator is rolling back fragment {round_.fragment}: {order.reason}"
+            why = f"an operator is rolling back fragment {round_.fragment}: {reason}"
             self.pushes.drop(round_, learner_id, dropped(Reason.ROLLED_BACK, why))
         self._measure_h(round_)
         round_.move(RoundInput.ROLL_BACK)
-        round_.rolled_back = order.reason
+        round_.rolled_back = reason
         round_.grace_ended_at = now
         self._send_schedule()  # It has the learners give up the work that builds on the damage.
-        state.effects.append(fx.MergeRound(round_.global_step, round_.fragment, order.target))
+        state.effects.append(fx.MergeRound(round_.global_step, round_.fragment, target))
         return True
 
     # -- pulling, merging, committing ------------------------------------------------------------

@@ -81,8 +81,7 @@ class Seeding:
         if state.seed_retry_at is not None and now >= state.seed_retry_at:
             state.seed_retry_at = None
             state.effects.append(PersistSeed())
-        at = self.deadline()
-        if state.seeder is not None and not state.seed_persisting and at is not None and now >= at:
+        if not state.seed_persisting and (at := self.deadline()) is not None and now >= at:
             self._num_stalled += 1
             self.on_lost(state.seeder)
         if state.seeder is not None or state.draining or state.seed_forbidden:

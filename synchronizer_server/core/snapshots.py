@@ -201,8 +201,9 @@ class Snapshots:
                 pending.left_out[learner_id] = reason
         # A learner can lose its leases after its checkpoint, and another can receive them before
         # writing its own. After a restore, both would then claim the same samples.
-        for learner_id, incarnation in list(pending.recorded.items()):
-            if self._has_given_back(learner_id, incarnation):
+        for learner_id in list(pending.recorded) if self._state.has_leased else ():
+            learner = self._state.roster.current(learner_id, pending.recorded[learner_id])
+            if learner is None or learner.lease_lost or learner.state is LearnerState.LEFT:
                 del pending.recorded[learner_id]
                 pending.left_out[learner_id] = "it lost its data leases before the snapshot ended"
         if not pending.awaited:
@@ -259,10 +260,3 @@ class Snapshots:
         if learner_id in pending.progress:
             return f"its checkpoint made no progress for {bound_s:.1f} s"
         return f"no checkpoint within {bound_s:.1f} s"
-
-    def _has_given_back(self, learner_id: str, incarnation: Incarnation) -> bool:
-        """Whether the learner's data was reclaimed, and so may be in another checkpoint too."""
-        if not self._state.has_leased:
-            return False
-        learner = self._state.roster.current(learner_id, incarnation)
-        return learner is None or learner.lease_lost or learner.state is LearnerState.LEFT

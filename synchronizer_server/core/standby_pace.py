@@ -32,20 +32,16 @@ class StandbyPace:
     Attributes:
         is_awaited: whether rounds wait for it although it is not in the in-sync set.
         dropped_for: the slowdown for which it is kept out of that set; None if it may enter.
+        meter: its ``slowdown`` is None if it does not slow the rounds, or only during its trials.
     """
 
     is_awaited: bool = False
     dropped_for: Slowdown | None = None
-    _meter: SlowMeter = field(default_factory=SlowMeter)
+    meter: SlowMeter = field(default_factory=SlowMeter)
     _sample: tuple[int, int] | None = None  # the leader's position, and the lag then
     _entered_at: float = -math.inf
     _paused_until: float = 0.0
     _pause_s: float = FIRST_PAUSE_S
-
-    @property
-    def slowdown(self) -> Slowdown | None:
-        """How much it slows the rounds; None if it does not, or only during its trials."""
-        return self._meter.slowdown
 
     def on_acked(self, position: int, lag: int, now: float) -> None:
         """Records an acknowledgement from outside the set, ``lag`` rounds behind ``position``."""
@@ -56,7 +52,7 @@ class StandbyPace:
         is_near = self._is_steady(position, lag) and lag <= MAX_AWAITED_ROUNDS
         self.is_awaited = is_near or (self.dropped_for is not None and not lag)
         if self.is_awaited and self.dropped_for is not None:
-            self._meter = SlowMeter()
+            self.meter = SlowMeter()
 
     def _is_steady(self, position: int, lag: int) -> bool:
         earlier_position, earlier_lag = self._sample = self._sample or (position, lag)
@@ -69,13 +65,13 @@ class StandbyPace:
         """Records how long a round waited for it. See `SlowMeter.add_round`."""
         if self.dropped_for is not None and not self.is_awaited:
             return
-        if not self._meter.add_round(wait_s, round_s=round_s, now=now):
+        if not self.meter.add_round(wait_s, round_s=round_s, now=now):
             return
-        if self._meter.slowdown is None:
+        if self.meter.slowdown is None:
             self.dropped_for = None
         elif drops_slow:
-            self.dropped_for = self._meter.slowdown
-            self._meter = SlowMeter()
+            self.dropped_for = self.meter.slowdown
+            self.meter = SlowMeter()
             self.give_up(now)
 
     def on_entered(self, now: float) -> None:

@@ -90,19 +90,6 @@ def after_failover(restored: Restored, settings: RunSettings) -> Restored:
     )
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RollBackOrder:
-    """A requested rollback that waits for the next round of its fragment.
-
-    Attributes:
-        target: the version whose content is restored.
-        reason: the operator's reason.
-    """
-
-    target: Version
-    reason: str
-
-
 @dataclass(slots=True, kw_only=True)
 class CoreState:
     """State of the synchronizer's core.
@@ -133,7 +120,8 @@ class CoreState:
         held: reason and detail of the commit barrier's hold on the persisted round.
         shards_problem: why the shards cannot merge; empty if they can, or if there are none.
         seed_forbidden: a learner that holds a merged version of this run; empty without one.
-        roll_backs: pending rollbacks by fragment.
+        roll_backs: the rollbacks that wait for their fragment's next round, by fragment. Each is
+            the version whose content is restored, and the operator's reason.
         draining: True once no new round may open.
         complete: the last round is published, or the drain is done.
         script_ended_at: when the last learner left, if its script had ended; otherwise None.
@@ -177,7 +165,7 @@ class CoreState:
     held: tuple[str, str] = ("", "")
     shards_problem: str = ""
     seed_forbidden: str = ""
-    roll_backs: dict[int, RollBackOrder] = field(default_factory=dict)
+    roll_backs: dict[int, tuple[Version, str]] = field(default_factory=dict)
     draining: bool = False
     complete: bool = False
     script_ended_at: float | None = None

@@ -120,7 +120,7 @@ class SynchronizerCore:
             self._mark_seen(event.key, now)
             is_calm = self._pushes.on_opened(event) and self._is_plain and not self._is_overdue
         elif type(event) is ev.PushStaged or type(event) is ev.PushRelayed:
-            has_others = self._pushes.on_staged(event, self._mark_seen(event.key, now), now)
+            has_others = self._pushes.on_staged(event, self._mark_seen(event.key, now))
             is_calm = has_others and self._is_plain and not self._is_overdue
         elif type(event) is ev.PushHeld:
             self._pushes.on_held(event)

@@ -1,8 +1,8 @@
 """The counters of a push, and the weight in its round's merge that follows from them.
 
-Implausible counters are clamped to what the learner's step reports allow, and never refused.
-Reports use a separate connection and can arrive late or be lost, so an honest learner can be
-slightly ahead of its reports.
+Only impossible counters are refused. Implausible ones are clamped to what the learner's step
+reports allow. Reports use a separate connection and can arrive late or be lost, so an honest
+learner can be slightly ahead of its reports.
 """
 
 import dataclasses

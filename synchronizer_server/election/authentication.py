@@ -78,18 +78,17 @@ def signed_status(
     )
 
 
-def proves_status(
+def verify_status(
     status: admin_pb2.GetStatusResponse, key: bytes, *, run_id: str, nonce: bytes
 ) -> bool:
-    """Returns whether a synchronizer of the run signed this status for this nonce."""
+    """Returns whether a synchronizer of the run signed this status for this nonce.
+
+    It clears ``copied_to`` unless that is signed too. Earlier releases verify a proof without it.
+    """
+    if not is_signature(status.copies_proof, key, _COPIES, nonce, *status.copied_to):
+        status.ClearField("copied_to")
     fields = _status_fields(status, nonce)
     return status.run_id == run_id and is_signature(status.proof, key, _STATUS, *fields)
-
-
-def proven_copies(status: admin_pb2.GetStatusResponse, key: bytes, nonce: bytes) -> list[str]:
-    """Returns ``copied_to`` if it is signed. Earlier releases verify a proof without it."""
-    is_signed = is_signature(status.copies_proof, key, _COPIES, nonce, *status.copied_to)
-    return list(status.copied_to) if is_signed else []
 
 
 def _status_fields(

@@ -16,7 +16,7 @@ from decoupled_diloco.security.handshake import Examiner
 from decoupled_diloco.telemetry.logs import ChangeLogger
 from decoupled_diloco.v1 import admin_pb2, admin_pb2_grpc
 from synchronizer_server.core.election import NO_RECORD, Holder, Peer, Standing
-from synchronizer_server.election.authentication import new_nonce, proven_copies, proves_status
+from synchronizer_server.election.authentication import new_nonce, verify_status
 
 logger = logging.getLogger(__name__)
 
@@ -31,7 +31,6 @@ class PeerClient:
         addresses: ``host:port`` of each peer.
         on_claim: called with each claim and its address; returns whether the claim is signed.
         known: returns the current leader's claim, if known. Every request carries it to the peer.
-        num_unproven: number of answers without a valid signature for their request.
     """
 
     addresses: Sequence[str]
@@ -42,7 +41,6 @@ class PeerClient:
     security: Security
     known: Callable[[], Claim | None] = lambda: None
     opener: ChannelOpener = open_channel
-    num_unproven: int = 0
 
     def __post_init__(self) -> None:
         self._examiners = {x: Examiner(parse_address(x), self.security) for x in self.addresses}
@@ -86,11 +84,9 @@ class PeerClient:
             return None
         finally:
             await channel.close()
-        if proves_status(status, self.key, run_id=self.run_id, nonce=nonce):
+        if verify_status(status, self.key, run_id=self.run_id, nonce=nonce):
             self._changes.forget(address)
-            status.copied_to[:] = proven_copies(status, self.key, nonce)
             return status
-        self.num_unproven += 1
         self._changes.log(
             address, "BAD_CLAIM",
             f"this peer did not prove that it holds the key of run {self.run_id!r}, so its status "

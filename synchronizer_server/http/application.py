@@ -87,7 +87,7 @@ class Pages:
         for asset in (resources.files(__package__) / "assets").iterdir():
             path = "/" if asset.name == "index.html" else f"/{asset.name}"
             content_type = _TYPES[PurePath(asset.name).suffix]
-            application.router.add_get(path, _asset(asset.read_bytes(), content_type))
+            application.router.add_get(path, partial(_asset, asset.read_bytes(), content_type))
         application.router.add_get("/status.json", self._status)
         application.router.add_get("/events", self._events)
         application.router.add_get("/metrics", self._scrape)
@@ -212,11 +212,8 @@ def _is_starting(error: Exception) -> bool:
     return isinstance(error, DilocoError) and error.reason is Reason.STARTING
 
 
-def _asset(body: bytes, content_type: str) -> Handler:
-    async def answer(_: web.Request) -> web.Response:
-        return web.Response(body=body, content_type=content_type, charset="utf-8")
-
-    return answer
+async def _asset(body: bytes, content_type: str, _: web.Request) -> web.Response:
+    return web.Response(body=body, content_type=content_type, charset="utf-8")
 
 
 async def _secure(_: web.Request, response: web.StreamResponse) -> None:

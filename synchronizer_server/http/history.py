@@ -8,7 +8,7 @@ import logging
 import math
 import threading
 from collections import defaultdict, deque
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from time import monotonic
 from typing import Any, Final, NamedTuple
 
@@ -118,32 +118,22 @@ class History:
             del kept[next(iter(kept))]
 
     def _record(self, kind: str, fields: Mapping[str, Any]) -> None:
-        if kind == "round":
-            self._round(fields)
-        elif kind == "start":
-            self._store_failure = ""
-        elif kind == "persist_failed":
+        if kind == "persist_failed":
             if self._store_failure == fields["reason"]:
                 return  # the write is retried every second
             self._store_failure = fields["reason"]
-        elif kind == "seeded":
-            self._persisted()
-        described = sentence(kind, fields)
-        if described is not None:
-            self._note(*described)
-
-    def _round(self, fields: Mapping[str, Any]) -> None:
-        self._persisted()
-        weights = dict(zip(fields["contributors"], fields["weights"], strict=True))
-        if weights:  # a rolled-back fragment has no contributors
-            self._weights.append(weights)
-        for learner_id, reason in fields["dropped"].items():
-            self._note(learner_id, f"was left out of a round: {reason}", is_left_out=True)
-
-    def _persisted(self) -> None:
-        if self._store_failure:
+        elif kind in {"start", "seeded", "round"} and self._store_failure:
             self._store_failure = ""
-            self._note("store", "accepts writes again")
+            if kind != "start":
+                self._note("store", "accepts writes again")
+        if kind == "round":
+            weights = dict(zip(fields["contributors"], fields["weights"], strict=True))
+            if weights:  # a rolled-back fragment has no contributors
+                self._weights.append(weights)
+            for learner_id, reason in fields["dropped"].items():
+                self._note(learner_id, f"was left out of a round: {reason}", is_left_out=True)
+        if (described := sentence(kind, fields)) is not None:
+            self._note(*described)
 
 
 def sentence(kind: str, fields: Fields) -> Sentence | None:
@@ -152,50 +142,42 @@ def sentence(kind: str, fields: Fields) -> Sentence | None:
         kind = "rollback" if "rolled_back" in fields else ""
     if kind in _TEMPLATES:
         subject, text = _TEMPLATES[kind]
+        text = text if fields.get("reason") else text.removesuffix(": {reason}")
         return subject.format_map(fields), text.format_map(fields)
-    describe = _DESCRIBERS.get(kind)
-    return describe(fields) if describe is not None else None
+    return _describe(kind, fields)
+
+
+def _describe(kind: str, fields: Fields) -> Sentence | None:
+    """Describes the events for which a template is not enough."""
+    reason = fields.get("reason")
+    match kind:
+        case "wait" if not reason or reason == PAUSED:
+            return fields["subject"], fields["detail"]
+        case "wait":
+            return fields["subject"], _because(f"is waiting ({reason})", fields["detail"])
+        case "learner":
+            state = fields["state"]
+            text = state if state in {"joined", "left"} else f"is {state}"
+            return fields["learner_id"], _because(text, "" if reason == state else reason)
+        case "quarantine" if not reason:
+            return fields["learner_id"], "is out of quarantine"
+        case "quarantine":
+            period = f" for {fields['seconds']:.0f} s" if fields["seconds"] else ""
+            return fields["learner_id"], f"is quarantined{period}: {reason}"
+        case "site":
+            return f"site {fields['site']}", f"has {len(fields['learners'])} of the learners"
+        case "snapshot":
+            out = ", ".join(sorted(fields["left_out"]))
+            text = f"is complete, without {out}" if out else "is complete"
+            return f"snapshot {fields['snapshot']}", text
+        case "persist_failed":
+            what = f"round {fields['global_step']}" if fields["global_step"] else "the seed"
+            return "store", f"{what} is not persisted, merging waits: {reason}"
+    return None
 
 
 def _because(text: str, reason: object) -> str:
     return f"{text}: {reason}" if reason else text
-
-
-def _wait(fields: Fields) -> Sentence:
-    if not fields["reason"] or fields["reason"] == PAUSED:
-        return fields["subject"], fields["detail"]
-    return fields["subject"], _because(f"is waiting ({fields['reason']})", fields["detail"])
-
-
-def _learner(fields: Fields) -> Sentence:
-    state = fields["state"]
-    reason = fields["reason"]
-    text = state if state in {"joined", "left"} else f"is {state}"
-    return fields["learner_id"], _because(text, "" if reason == state else reason)
-
-
-def _quarantine(fields: Fields) -> Sentence:
-    if not fields["reason"]:
-        return fields["learner_id"], "is out of quarantine"
-    text = (
-        f"is quarantined for {fields['seconds']:.0f} s" if fields["seconds"] else "is quarantined"
-    )
-    return fields["learner_id"], _because(text, fields["reason"])
-
-
-def _relay(fields: Fields) -> Sentence:
-    text = f"its relay at {fields['address']} is {fields['state']}"
-    return f"site {fields['site']}", _because(text, fields["reason"])
-
-
-def _snapshot(fields: Fields) -> Sentence:
-    out = ", ".join(sorted(fields["left_out"]))
-    return f"snapshot {fields['snapshot']}", "is complete" + (f", without {out}" if out else "")
-
-
-def _persist_failed(fields: Fields) -> Sentence:
-    what = f"round {fields['global_step']}" if fields["global_step"] else "the seed"
-    return "store", f"{what} is not persisted, merging waits: {fields['reason']}"
 
 
 _TEMPLATES: Final[Mapping[str, Sentence]] = {
@@ -216,17 +198,8 @@ _TEMPLATES: Final[Mapping[str, Sentence]] = {
     "recovery": ("{learner_id}", "asks {donor} for its inner state"),
     "recovered": ("{learner_id}", "has the inner state of {donor}"),
     "snapshot_begun": ("snapshot {snapshot}", "is being taken"),
-}
-
-_DESCRIBERS: Final[Mapping[str, Callable[[Fields], Sentence]]] = {
-    "wait": _wait,
-    "learner": _learner,
-    "quarantine": _quarantine,
-    "site": lambda x: (f"site {x['site']}", f"has {len(x['learners'])} of the learners"),
-    "relay": _relay,
-    "snapshot": _snapshot,
-    "persist_failed": _persist_failed,
-    "drain": lambda x: (x["learner_id"], _because("is asked to leave", x["reason"])),
-    "not_recovered": lambda x: (x["learner_id"], _because("got no inner state", x["reason"])),
-    "snapshot_failed": lambda x: (f"snapshot {x['snapshot']}", _because("failed", x["reason"])),
+    "snapshot_failed": ("snapshot {snapshot}", "failed: {reason}"),
+    "relay": ("site {site}", "its relay at {address} is {state}: {reason}"),
+    "drain": ("{learner_id}", "is asked to leave: {reason}"),
+    "not_recovered": ("{learner_id}", "got no inner state: {reason}"),
 }

@@ -63,12 +63,12 @@ class StatusPage:
         insecure: bool = False,
     ) -> None:
         require_secure(address, insecure=insecure, instead=INSECURE_HTTP_HINT)
-        self._socket = _listen(parse_address(address))
+        self._socket = _listen(given := parse_address(address))
         self.address = Address(*self._socket.getsockname()[:2])
-        self.pages = Pages(sources, parse_address(address), is_serving, self._on_stream)
+        self.pages = Pages(sources, given, is_serving, self._on_stream)
         self._is_private = not insecure
-        hosts = (parse_address(x).host for x in (address, sources.address))
-        self._names = {x.lower() for x in (*hosts, socket.gethostname())}
+        hosts = given.host, parse_address(sources.address).host, socket.gethostname()
+        self._names = {host.lower() for host in hosts}
         application = self.pages.application()
         application.middlewares.append(self._admit)
         self._runner = web.AppRunner(application, shutdown_timeout=_STOP_S)

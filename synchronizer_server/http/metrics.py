@@ -117,7 +117,8 @@ class Metrics:
             if status.role == "leading":
                 _put_rounds(sheet, status, before)
                 _put_learners(sheet, status, before)
-                self._put_shown(sheet, status.learners, before)
+                for learner in self._choose_shown(status.learners):
+                    _put_learner(sheet, learner, before)
                 _put_replication(sheet, status)
                 _put_sites(sheet, status.sites)
                 _put_data(sheet, status.data, before)
@@ -126,10 +127,8 @@ class Metrics:
 
         return finish
 
-    def _put_shown(
-        self, sheet: Sheet, learners: Iterable[pb.LearnerStatus], before: Baseline
-    ) -> None:
-        """Adds the per-learner series.
+    def _choose_shown(self, learners: Iterable[pb.LearnerStatus]) -> list[pb.LearnerStatus]:
+        """Returns the learners that have their own series.
 
         Above `MOST_LEARNERS`, learners that already have series keep them. Choosing by the latest
         heartbeat alone would select different learners at every scrape.
@@ -141,8 +140,7 @@ class Metrics:
             known.sort(key=lambda x: (x.learner_id not in self._shown, x.heard_seconds_ago))
             known = known[:MOST_LEARNERS]
         self._shown = frozenset(x.learner_id for x in known)
-        for learner in known:
-            _put_learner(sheet, learner, before)
+        return known
 
 
 def _put_process(sheet: Sheet, status: pb.GetStatusResponse) -> None:

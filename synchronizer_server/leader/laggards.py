@@ -58,7 +58,7 @@ def _standby_warnings(core: ReplicationCore) -> dict[tuple[Reason, str], str]:
                 f"in-sync set: with it, {slowdown}. Check its link, its disk and its shards; it "
                 "returns once it keeps up"
             )
-        elif (slowdown := standby.pace.slowdown) is not None:
+        elif (slowdown := standby.pace.meter.slowdown) is not None:
             warnings[Reason.STANDBY_SLOW, subject] = (
                 f"{subject} is slow: {slowdown}. Check its link, its disk and its shards. To merge "
                 "without it, stop it, or give the synchronizers --slow-standby drop"

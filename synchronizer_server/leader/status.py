@@ -199,7 +199,7 @@ def _replication(replicas: Replicas) -> pb.ReplicationStatus:
                 in_sync=standby_id in core.members,
                 acked_global_step=max(standby.acked, 0),
                 protocol_version=replicas.leader.protocols.get(standby_id, 0),
-                slowdown=slow.lost_share if (slow := standby.pace.slowdown) else 0.0,
+                slowdown=slow.lost_share if (slow := standby.pace.meter.slowdown) else 0.0,
                 dropped=standby.pace.dropped_for is not None,
             )
             for standby_id, standby in sorted(core.standbys.items())

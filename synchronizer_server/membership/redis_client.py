@@ -59,30 +59,6 @@ _CODES: Final = {
 }
 
 
-class NotReplicatedError(DilocoError):
-    """The primary executed a call, but too few replicas acknowledged it in time.
-
-    A failover of the lease store may undo the call, so callers treat it as unanswered.
-
-    Args:
-        where: address of the lease store.
-        count: replicas that acknowledged.
-        wanted: replicas that had to.
-
-    Attributes:
-        shortfall: the two numbers as a phrase.
-    """
-
-    def __init__(self, where: str, count: int, wanted: int) -> None:
-        self.shortfall = f"{count} of {wanted} required replicas acknowledged in time"
-        super().__init__(
-            Reason.MEMBERSHIP_UNAVAILABLE,
-            f"Redis at {where} cannot be used ({self.shortfall}); check that its replicas run and "
-            "reach the primary, and see redis_min_replicas",
-            address=where,
-        )
-
-
 class PrimaryLocator:
     """Chooses the node for the next call, and chooses again after that node has failed.
 
@@ -245,7 +221,7 @@ class RedisClient:
             keys: its ``KEYS``.
             *args: its ``ARGV``.
             replicated: return only once ``min_replicas`` replicas hold everything that the script
-                wrote or read, and raise `NotReplicatedError` otherwise.
+                wrote or read, and raise ``MEMBERSHIP_UNAVAILABLE`` otherwise.
         """
         command = ("EVALSHA", _sha1(script), len(keys), *keys, *args)
         return await self._call(command, script, replicated=replicated)
@@ -322,9 +298,6 @@ class RedisClient:
         try:
             async with asyncio.timeout_at(deadline):
                 reply = await self._call_primary(command, script, deadline if replicated else None)
-        except NotReplicatedError as error:
-            self.trouble = error.shortfall
-            raise
         except TimeoutError as error:
             raise self._unavailable(f"no answer within {self._timeout_s} s") from error
         except redis_errors.ResponseError as error:
@@ -415,7 +388,11 @@ class RedisClient:
                 "to 0 and accept that a failover of Redis can lose rounds"
             )
         if count < wanted:
-            raise NotReplicatedError(self.where, count, wanted)
+            # A failover of Redis may undo the call, so it counts as unanswered.
+            raise self._unavailable(
+                f"{count} of {wanted} required replicas acknowledged in time",
+                "check that its replicas run and reach the primary, and see redis_min_replicas",
+            )
 
     def _refused(self, text: str) -> DilocoError:
         """Returns the error for an error reply."""

@@ -2,7 +2,7 @@
 
 import ssl
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import astuple, dataclass, field
 from pathlib import Path
 from typing import Final
 
@@ -34,15 +34,9 @@ class RedisFiles:
     sentinel_password: Path | None = None
 
     @property
-    def of_tls(self) -> list[Path]:
-        """The TLS files that are set."""
-        return [path for path in (self.ca, self.cert, self.key) if path is not None]
-
-    @property
     def given(self) -> list[Path]:
         """All files that are set."""
-        passwords = (self.password, self.sentinel_password)
-        return [*self.of_tls, *(path for path in passwords if path is not None)]
+        return [path for path in astuple(self) if path is not None]
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,7 +91,7 @@ def _check_conflicts(address: RedisAddress, files: RedisFiles) -> None:
             Reason.CONFIG_CONFLICT,
             "redis_password_file is given, and the redis address has a password too; remove one",
         )
-    if files.of_tls and not address.is_tls:
+    if (files.ca or files.cert or files.key) and not address.is_tls:
         raise UsageError(
             Reason.CONFIG_CONFLICT,
             "redis_ca, redis_cert and redis_key are for TLS: write the address of Redis as "

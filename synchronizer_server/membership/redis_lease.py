@@ -170,8 +170,8 @@ class RedisLease:
     store does not answer (the call may still have taken effect), or ``MALFORMED`` if it holds
     invalid data. The lease store does not verify signatures; its readers do.
 
-    A lease store with replicas returns only state that a replica holds too, and otherwise raises
-    `NotReplicatedError`. This includes `read`, from which a candidate may learn of its own grant.
+    A lease store with replicas returns only state that a replica holds too, and is otherwise
+    unavailable. This includes `read`, from which a candidate may learn of its own grant.
     """
 
     def __init__(self, client: RedisClient) -> None:

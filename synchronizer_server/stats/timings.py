@@ -34,25 +34,23 @@ _RECENT_ROUNDS: Final = 9
 INTERVAL_S: Final = 1.0
 
 
+@dataclass
 class StoreWatch:
     """Queues a query of the free space behind the store's jobs, and times its answer.
 
-    Args:
+    Attributes:
         runner: runs the store's jobs, in order.
         folder: the store's directory.
         clock: monotonic seconds.
-
-    Attributes:
         free_bytes: the newest answer; None before the first, or if the volume does not tell.
     """
 
-    def __init__(self, runner: Runner, folder: Path, clock: Callable[[], float]) -> None:
-        self.free_bytes: int | None = None
-        self._runner = runner
-        self._folder = folder
-        self._clock = clock
-        self._asked_at = 0.0
-        self._limit_s = math.inf
+    runner: Runner
+    folder: Path
+    clock: Callable[[], float]
+    free_bytes: int | None = None
+    _asked_at: float = 0.0
+    _limit_s: float = math.inf
 
     async def run(self, limit_s: Callable[[], float]) -> None:
         """Asks every `INTERVAL_S` until cancelled.
@@ -62,15 +60,15 @@ class StoreWatch:
                 keeps its limit, so a write still hangs after its process has changed roles.
         """
         while True:
-            self._asked_at = self._clock()
+            self._asked_at = self.clock()
             self._limit_s = limit_s()
-            self.free_bytes = await self._runner.submit(partial(free_disk, self._folder))
+            self.free_bytes = await self.runner.submit(partial(free_disk, self.folder))
             self._limit_s = math.inf
             await asyncio.sleep(INTERVAL_S)
 
     def describe_hang(self) -> str:
         """Describes the hang; empty while the store answers in time."""
-        return describe_hang(self._clock() - self._asked_at, self._limit_s)
+        return describe_hang(self.clock() - self._asked_at, self._limit_s)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

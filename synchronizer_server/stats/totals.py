@@ -163,12 +163,13 @@ def restored_from(record: RoundRecord, roll: MembershipState | None, quorum: int
         roll: the membership's state; None if it did not answer.
         quorum: K from the settings, used unless an operator has set another.
     """
-    members = {} if roll is None else {m.learner_id: m for m in roll.members}
+    roll = roll or MembershipState(members=(), quorum=None, seeded=False)
+    members = {m.learner_id: m for m in roll.members}
     incarnations = dict(record.incarnations)
     for learner_id, member in members.items():
         if learner_id in incarnations:  # a learner without a shard joins as a new one
             incarnations[learner_id] = max(incarnations[learner_id], member.incarnation)
-    chosen = None if roll is None else roll.quorum
+    went_back = record.data.went_back
     return Restored(
         global_step=record.global_step,
         versions=record.versions,
@@ -176,16 +177,14 @@ def restored_from(record: RoundRecord, roll: MembershipState | None, quorum: int
         shards=dict(record.shards),
         local_steps=dict(record.local_steps),
         tokens_merged=dict(record.tokens_merged_by_learner),
-        quorum=chosen or record.quorum or quorum,
+        quorum=roll.quorum or record.quorum or quorum,
         ages_s=None if not members else {x: m.age_s for x, m in members.items()},
         tokens_processed=dict(record.tokens_processed_by_learner),
         accounts=dict(record.accounts),
         data=replace(record.data, lost=dict(record.data.lost)),
         extensions=record.extensions,
-        has_just_gone_back=(
-            record.data.went_back is not None and record.data.went_back.term == record.term
-        ),
-        drains=_drains(record, incarnations, {} if roll is None else roll.drained),
+        has_just_gone_back=went_back is not None and went_back.term == record.term,
+        drains=_drains(record, incarnations, roll.drained),
     )
 
 

@@ -24,6 +24,7 @@ from dataclasses import dataclass, field
 from decoupled_diloco.values.data_sources import UNNAMED, DataSource
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core import events as ev
+from synchronizer_server.core.data.holders import Places
 from synchronizer_server.core.data.leases import DataLeases
 from synchronizer_server.core.data.records import LeaseWish, SourceClaims
 from synchronizer_server.core.effects import GrantData
@@ -87,17 +88,17 @@ class DataDispatcher:
         leases = self._leases
         source = wish.source
         leases.seeds.before_wish(wish)
-        if self._replaces_unnamed(leases, source) and not source.given_name:
+        if self._replaces_unnamed(source) and not source.given_name:
             leases.begin_anew(source)
         elif source.name in leases.sources:
             leases.sources[source.name].grow(source)
         leases.declare(source)
         leases.seeds.after_wish(wish, leases.sources[source.name].source)
 
-    def _replaces_unnamed(self, leases: DataLeases, source: DataSource) -> bool:
+    def _replaces_unnamed(self, source: DataSource) -> bool:
         """Whether this is the unnamed source with another length, which the run still accepts."""
-        is_other = source.name == UNNAMED and source.length not in leases.unnamed.source.lengths
-        return is_other and self.state.is_data_length_open
+        is_other = source.length not in self._leases.unnamed.source.lengths
+        return source.name == UNNAMED and is_other and self.state.is_data_length_open
 
     def _grant(self, learner: Learner, request_id: str, wish: LeaseWish) -> None:
         leases = self._leases
@@ -115,13 +116,12 @@ class DataDispatcher:
 
     def on_joined(self, event: ev.LearnerJoined) -> None:
         """Gives a new incarnation the leases it claims, and reclaims the learner's others."""
-        leases = self.state.data
-        if leases is None:
+        if (leases := self.state.data) is None:
             return
         for claimed in event.sources:
             # The leader that granted these leases may have died before it recorded their length.
             fits = all(lease.where.stop <= claimed.source.length for lease in claimed.leases)
-            if fits and self._replaces_unnamed(leases, claimed.source):
+            if fits and self._replaces_unnamed(claimed.source):
                 leases.begin_anew(claimed.source)
         leases.joined(event.learner_id, event.incarnation, event.previous, event.sources)
         self._stop_awaiting(event.learner_id)
@@ -153,14 +153,8 @@ class DataDispatcher:
     def on_reported(self, event: ev.StepReported) -> None:
         """Records a learner's position in its data."""
         if self.state.data is not None:
-            self.state.data.reported(
-                event.learner_id,
-                event.incarnation,
-                local_step=event.local_step,
-                lease_id=event.data_lease_id,
-                position=event.data_position,
-                named=event.data_places,
-            )
+            places = Places((event.data_lease_id, event.data_position), event.data_places)
+            self.state.data.reported(event.learner_id, event.incarnation, event.local_step, places)
 
     def give_back(self, learner: Learner) -> None:
         """Reclaims the unmerged data of a learner that left or timed out."""

@@ -1,53 +1,46 @@
 """The unleased data: ranges that were returned, and data that was never leased."""
 
 from bisect import bisect_right
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
 
 from decoupled_diloco.values.counts import MAX_COUNT
 from synchronizer_server.core.data.records import DataRange
 
 
+@dataclass(slots=True)
 class FreeRanges:
     """Keeps the returned ranges in order of epoch and position, and the start of the fresh data.
 
-    Args:
+    Attributes:
         length: samples per epoch; 0 for endless data.
-        epoch, position: the first that were never handed out; kept current as attributes.
+        epoch, position: the first that were never handed out.
+        returned: the returned ranges in order, with adjacent ones joined.
     """
 
-    def __init__(
-        self, length: int, *, epoch: int, position: int, returned: Iterable[DataRange]
-    ) -> None:
-        self._length = length
-        self.epoch = epoch
-        self.position = position
-        self._returned: list[DataRange] = []
-        for found in returned:
-            self.give(found)
-
-    @property
-    def returned(self) -> tuple[DataRange, ...]:
-        """The returned ranges in order, with adjacent ones joined."""
-        return tuple(self._returned)
+    length: int
+    epoch: int
+    position: int
+    returned: list[DataRange] = field(default_factory=list)
 
     @property
     def fresh_range(self) -> DataRange:
         """The positions of the current epoch that were never handed out."""
-        return DataRange(self.epoch, self.position, self._length or MAX_COUNT)
+        return DataRange(self.epoch, self.position, self.length or MAX_COUNT)
 
     def iterate(self, withheld: Sequence[DataRange] = ()) -> Iterator[DataRange]:
         """Yields the returned ranges without ``withheld``, which is sorted, and `fresh_range`."""
-        for returned in self._returned:
+        for returned in self.returned:
             yield from returned.without(withheld[overlapping(withheld, returned)])
         yield self.fresh_range
 
     def _go_to(self, epoch: int, position: int) -> None:
-        is_over = self._length > 0 and position >= self._length
+        is_over = self.length > 0 and position >= self.length
         self.epoch, self.position = (epoch + 1, 0) if is_over else (epoch, position)
 
     def give(self, given: DataRange) -> None:
         """Takes a range back. No part of it may be leased or already free."""
-        returned = self._returned
+        returned = self.returned
         at = bisect_right(returned, given)
         if at < len(returned) and _touch(given, returned[at]):
             given = DataRange(given.epoch, given.start, returned.pop(at).stop)
@@ -58,7 +51,7 @@ class FreeRanges:
 
     def common(self, wanted: DataRange) -> list[DataRange]:
         """Returns the free parts of a range, in order. All fresh data counts as free."""
-        parts = parts_within(self._returned, wanted)
+        parts = parts_within(self.returned, wanted)
         if wanted.epoch == self.epoch:
             start = max(wanted.start, self.position)
             fresh = DataRange(wanted.epoch, start, wanted.stop)
@@ -71,13 +64,13 @@ class FreeRanges:
 
     def ahead(self, wanted: DataRange) -> int:
         """Distance from the first fresh position to the range's end; negative if behind."""
-        return (wanted.epoch - self.epoch) * self._length + wanted.stop - self.position
+        return (wanted.epoch - self.epoch) * self.length + wanted.stop - self.position
 
     def carve(self, wanted: DataRange) -> None:
         """Removes a free range. Any fresh data before it becomes a returned range."""
-        cut_out(self._returned, wanted)
+        cut_out(self.returned, wanted)
         while self.epoch < wanted.epoch:
-            self._skip_to(self._length)
+            self._skip_to(self.length)
         if wanted.epoch == self.epoch and wanted.stop > self.position:
             if wanted.start > self.position:
                 self._skip_to(wanted.start)

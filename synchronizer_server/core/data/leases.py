@@ -154,8 +154,6 @@ class DataLeases:
             for learner_id, holder in source.holders.items()
         }
         self._merged_to = dict(record.merged_to)
-        self._suspected: set[str] = set()
-        """The sources with suspects, which every round visits."""
         for learner_id in record.merged_to:
             self._catch_up_learner(learner_id)
 
@@ -253,25 +251,19 @@ class DataLeases:
     # -- progress --------------------------------------------------------------------------------
 
     def reported(
-        self,
-        learner_id: str,
-        incarnation: Incarnation,
-        *,
-        local_step: int,
-        lease_id: int,
-        position: int,
-        named: PackedPlaces | None = None,
+        self, learner_id: str, incarnation: Incarnation, local_step: int, places: Places
     ) -> None:
         """Records a holder's places in all sources at a local step, ignoring impossible ones."""
         marks = self._marks_of(learner_id, incarnation)
         if marks is None or not marks.is_new(local_step):
             return
         holder = self.unnamed.holders.get(learner_id)
-        place = (lease_id, position)
-        if holder and place >= (marks.newest.unnamed or place) and holder.move_to(lease_id):
-            marks.add(local_step, Places(place, named))
-        elif named is not None:
-            marks.add(local_step, Places(marks.newest.unnamed, named))
+        place = places.unnamed
+        last = marks.newest.unnamed
+        if holder and place and place >= (last or place) and holder.move_to(place[0]):
+            marks.add(local_step, places)
+        elif places.named is not None:
+            marks.add(local_step, Places(last, places.named))
 
     def failed(
         self,
@@ -283,7 +275,6 @@ class DataLeases:
     ) -> None:
         """Records that a holder's script raised on some samples of a source."""
         if name in self.sources:
-            self._suspected.add(name)
             self._catch_up_source(name).failed(learner_id, incarnation, ranges, num_steps)
 
     def settle(
@@ -311,10 +302,8 @@ class DataLeases:
                     # Merge the earlier samples first, or they would be freed with the lost ones.
                     self._catch_up_learner(learner_id)
                     self._settle_named(learner_id, places.named, self.sources, is_merged=False)
-        for name in sorted(self._suspected):
+        for name in sorted(name for name, x in self.sources.items() if x.suspects.ranges):
             listed += self._catch_up_source(name).set_aside()
-            if not self.sources[name].suspects.ranges:
-                self._suspected.remove(name)
         return tuple(listed)
 
     def mark_records(self, learner_id: str, coverage: Coverage) -> tuple[MarkRecord, ...]:
@@ -323,17 +312,10 @@ class DataLeases:
 
     def restore_marks(self, learner_id: str, marks: Sequence[MarkRecord]) -> None:
         """Restores a learner's unsettled positions from the same record as the leases."""
-        if learner_id not in self._marks:
-            return
-        for mark in marks:
-            self.reported(
-                learner_id,
-                self._marks[learner_id].incarnation,
-                local_step=mark.local_step,
-                lease_id=mark.lease_id,
-                position=mark.position,
-                named=mark.named,
-            )
+        if (own := self._marks.get(learner_id)) is not None:
+            for mark in marks:
+                places = Places((mark.lease_id, mark.position), mark.named)
+                self.reported(learner_id, own.incarnation, mark.local_step, places)
 
     # -- restoring a snapshot ----------------------------------------------------------------------
 

@@ -441,7 +441,7 @@ class SourceLeases:
                 next_lease_id=self._next_lease_id,
                 num_merged=self._num_merged,
                 num_returned=self._num_returned,
-                returned=self.free.returned,
+                returned=tuple(self.free.returned),
                 leases=tuple(chain.from_iterable(by_holder)),
                 trained=tuple(self._trained),
             )
@@ -471,8 +471,10 @@ class SourceLeases:
 
 
 def _free_ranges(record: SourceRecord, returned: Iterable[DataRange]) -> FreeRanges:
-    length = record.source.epoch_length
-    return FreeRanges(length, epoch=record.epoch, position=record.position, returned=returned)
+    free = FreeRanges(record.source.epoch_length, record.epoch, record.position)
+    for found in returned:
+        free.give(found)
+    return free
 
 
 def _unsettled(claims: Sequence[DataLease], open_ids: Iterable[int]) -> list[DataLease]:

@@ -9,7 +9,7 @@ A site that moves on to harder data diverges too, so this is only ever a warning
 
 import itertools
 import math
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Iterable
 from dataclasses import dataclass
 from statistics import median
@@ -173,16 +173,14 @@ class LossJudge:
     def __init__(self, sync_interval: int, tolerance: float = DEFAULT_TOLERANCE) -> None:
         self._window_length = max(math.ceil(sync_interval / _WINDOWS_TO_RELEASE), _MIN_WINDOW)
         self._tolerance = tolerance
-        self._histories: dict[str, _History] = {}
+        self._histories: dict[str, _History] = defaultdict(_History)
         self._training: dict[str, _History] = {}
         self._risen: set[str] = set()
         self._num_reports = 0
 
     def observe(self, learner_id: str, loss: float) -> None:
         """Records the finite loss of a learner's next report."""
-        history = self._histories.get(learner_id)
-        if history is None:
-            history = self._histories[learner_id] = _History()
+        history = self._histories[learner_id]
         self._num_reports += 1
         bounded = min(max(loss, -_MAX_LOSS), _MAX_LOSS)
         if not history.add(bounded, self._num_reports, self._window_length):

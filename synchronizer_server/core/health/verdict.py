@@ -134,7 +134,9 @@ def _judge_rounds(state: CoreState, seen: Observed) -> Verdict:
         return _judge_new_term(state, seen, cause)
     if cause.reason == "steps" and state.pace.step_s is None and not seen.stalled:
         return Verdict(State.STARTING, cause.reason, cause.text)  # One step gives no step time.
-    if cause.is_certain or _is_round_late(state, seen, seen.published_at):
+    # The planned pause between two rounds does not count.
+    since = max(state.rounds[0].opened_at, seen.published_at) if state.rounds else seen.now
+    if cause.is_certain or seen.now - since > _patience_s(state, seen):
         return _stalled(state, seen, cause)
     return _judge_merging_run(state, seen)
 
@@ -327,16 +329,8 @@ def _shortened(text: str) -> str:
 # -- lateness --------------------------------------------------------------------------------------
 
 
-def _is_round_late(state: CoreState, seen: Observed, published_at: float) -> bool:
-    """Whether the oldest round is late. The planned pause between two rounds does not count."""
-    if not state.rounds:
-        return False
-    since = max(state.rounds[0].opened_at, published_at)
-    return seen.now - since > _patience_s(state, seen)
-
-
 def _is_first_round_late(state: CoreState, seen: Observed, cause: _Cause) -> bool:
-    """Like `_is_round_late`, for a term that has not measured its rounds yet."""
+    """Whether the oldest round is late, in a term that has not measured its rounds yet."""
     if not state.seeded or not state.roster:
         return False
     if cause.reason == "steps":

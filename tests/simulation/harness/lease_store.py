@@ -11,7 +11,6 @@ from types import MethodType
 from typing import Any, Final
 
 from decoupled_diloco.errors import DilocoError, Reason
-from synchronizer_server.membership.redis_client import NotReplicatedError
 from tests.simulation.harness.loop import Process, ProcessLoop, complete
 from tests.simulation.harness.memory_lease import MemoryLease, MemoryLeaseServer
 from tests.simulation.harness.memory_membership import MemoryMembership
@@ -228,4 +227,4 @@ def _raise_unavailable() -> None:
 
 
 def _raise_not_replicated() -> None:
-    raise NotReplicatedError("the simulated address", 0, 1)
+    raise DilocoError(Reason.MEMBERSHIP_UNAVAILABLE, "0 of 1 required replicas acknowledged")

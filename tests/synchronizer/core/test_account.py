@@ -10,6 +10,7 @@ from decoupled_diloco.values.versions import Incarnation
 from decoupled_diloco.values.work import Work
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.coverage import Coverage
+from synchronizer_server.core.data.holders import Places
 from synchronizer_server.core.data.leases import DataLeases
 from synchronizer_server.core.data.records import DataRange, DataRecord, WentBack
 from synchronizer_server.stats.totals import restored_from
@@ -113,7 +114,7 @@ def test_learner_rejoins_although_its_discarded_samples_have_a_new_holder():
     leases = DataLeases(length=0, lease_length=4)
     claims = [grant(leases, "a") for _ in range(3)]
     for step, lease in enumerate(claims, 1):
-        leases.reported("a", ONE, local_step=step, lease_id=step, position=lease.where.stop)
+        leases.reported("a", ONE, step, Places((step, lease.where.stop)))
     coverage = Coverage()
     coverage.on_merged(0, 1, 2)
     assert leases.settle(lambda _: coverage, 1) == (DataRange(0, 4, 8),)

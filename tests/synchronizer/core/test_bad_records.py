@@ -8,6 +8,7 @@ import pytest
 
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core.coverage import Coverage
+from synchronizer_server.core.data.holders import Places
 from synchronizer_server.core.data.leases import DataLeases
 from synchronizer_server.core.data.records import DataRange, SetAside
 from tests.support.core.leases_kit import ONE, grant, reloaded
@@ -54,8 +55,7 @@ class FailingLearners:
                 self.leases.give_back(name, own)
                 return
             lease_id, last = batch[-1]
-            place = {"local_step": step + 1, "lease_id": lease_id, "position": last + 1}
-            self.leases.reported(name, own, **place)
+            self.leases.reported(name, own, step + 1, Places((lease_id, last + 1)))
             if step % SYNC_INTERVAL == SYNC_INTERVAL - 1:
                 self.merge(name, step + 1)
             yield True

@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 from decoupled_diloco.errors import DilocoError
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core.coverage import Coverage
+from synchronizer_server.core.data.holders import Places
 from synchronizer_server.core.data.leases import DataLease, DataLeases
 from synchronizer_server.core.data.records import (
     DataRange,
@@ -56,7 +57,7 @@ def test_a_range_is_merged_up_to_the_lowest_step_contributed_to_any_fragment():
     data_leases = DataLeases(length=10, lease_length=10)
     lease = grant(data_leases, "a")
     for step in range(1, 6):
-        data_leases.reported("a", ONE, local_step=step, lease_id=lease.lease_id, position=2 * step)
+        data_leases.reported("a", ONE, step, Places((lease.lease_id, 2 * step)))
     assert settle(data_leases, 4, 0) == ()
     assert settle(data_leases, 4, 2) == (DataRange(0, 0, 4),)
     assert settle(data_leases, 4, 9) == (DataRange(0, 4, 8),)
@@ -67,7 +68,7 @@ def test_a_range_is_merged_up_to_the_lowest_step_contributed_to_any_fragment():
 def test_the_rest_of_a_dead_learner_comes_first_and_in_order():
     data_leases = DataLeases(length=20, lease_length=4)
     leases = [grant(data_leases, "a"), grant(data_leases, "b"), grant(data_leases, "a")]
-    data_leases.reported("a", ONE, local_step=1, lease_id=leases[0].lease_id, position=2)
+    data_leases.reported("a", ONE, 1, Places((leases[0].lease_id, 2)))
     assert settle(data_leases, 1) == (DataRange(0, 0, 2),)
     assert data_leases.give_back("a", ONE) == 2 + 4
     assert data_leases.give_back("a", ONE) == 0, "once"
@@ -90,7 +91,7 @@ def test_lost_incarnation_cannot_change_the_leases():
     data_leases = DataLeases(length=8, lease_length=8)
     lease = grant(data_leases, "a")
     data_leases.give_back("a", ONE)
-    data_leases.reported("a", ONE, local_step=1, lease_id=lease.lease_id, position=8)
+    data_leases.reported("a", ONE, 1, Places((lease.lease_id, 8)))
     assert settle(data_leases, 1) == ()
     assert data_leases.unnamed.record.num_merged == 0
 
@@ -259,9 +260,8 @@ class Reference:
             process.at_step[process.step] = len(process.trained)
             lease_id, position = process.mark()
             self.data_leases.reported(
-                name, process.incarnation, local_step=process.step,
-                lease_id=lease_id, position=position,
-            )  # fmt: skip
+                name, process.incarnation, process.step, Places((lease_id, position))
+            )
 
     def contribute(self, name: str, process: Process) -> None:
         step = max(process.step - self.rng.randint(0, 2), 0)

@@ -2,6 +2,7 @@
 
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core.coverage import Coverage
+from synchronizer_server.core.data.holders import Places
 from synchronizer_server.core.data.leases import (
     MAX_OPEN_LEASES,
     MAX_UNTRAINED_LEASES,
@@ -19,9 +20,7 @@ def test_learner_at_the_untrained_limit_gets_more_after_reporting_progress():
     assert data_leases.grant("a", ONE, "more") is None
     assert not data_leases.is_full("a", ONE), "it waits for its own steps, not for merges"
     assert data_leases.grant("b", ONE, "more") is not None
-    data_leases.reported(
-        "a", ONE, local_step=1, lease_id=newest.lease_id, position=newest.where.stop
-    )
+    data_leases.reported("a", ONE, 1, Places((newest.lease_id, newest.where.stop)))
     assert data_leases.grant("a", ONE, "more") is not None
 
 
@@ -31,9 +30,7 @@ def train_alone(data_leases: DataLeases, num_leases: int) -> list[DataLease]:
     for step in range(1, num_leases + 1):
         lease = grant(data_leases, "a")
         held.append(lease)
-        data_leases.reported(
-            "a", ONE, local_step=step, lease_id=lease.lease_id, position=lease.where.stop
-        )
+        data_leases.reported("a", ONE, step, Places((lease.lease_id, lease.where.stop)))
     return held
 
 
@@ -133,7 +130,7 @@ def test_samples_of_discarded_work_are_known_as_trained_until_they_are_merged():
     leases = DataLeases(length=0, lease_length=4)
     coverage = Coverage()
     for step, trained in ((1, (DataRange(0, 0, 4),)), (2, ())):
-        leases.reported("a", ONE, local_step=step, lease_id=grant(leases, "a").lease_id, position=4)
+        leases.reported("a", ONE, step, Places((grant(leases, "a").lease_id, 4)))
         coverage.on_merged(0, 1, step)
         leases.settle(lambda _: coverage, 1)
         assert leases.unnamed.record.trained == trained

@@ -64,7 +64,7 @@ def test_one_of_many_leases_of_others_is_found() -> None:
 )
 def test_free_positions_agree_with_a_set(given_back: list[int], wanted: list[tuple[int, int, int]]):
     """Returning, finding and carving ranges agrees with a plain set of positions."""
-    free = FreeRanges(30, epoch=2, position=0, returned=())
+    free = FreeRanges(30, epoch=2, position=0)
     positions = {divmod(x, 30) for x in given_back}
     for epoch, start in (divmod(x, 30) for x in given_back):
         free.give(DataRange(epoch, start, start + 1))

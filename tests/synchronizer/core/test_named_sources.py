@@ -8,6 +8,7 @@ import zstandard
 from decoupled_diloco.values.data_sources import DataSource
 from decoupled_diloco.values.packed_places import PackedPlaces
 from synchronizer_server.core.coverage import Coverage
+from synchronizer_server.core.data.holders import Places
 from synchronizer_server.core.data.leases import DataLeases
 from synchronizer_server.core.data.records import DataLease, DataRange, NamedSetAside, SourceClaims
 from synchronizer_server.core.data.source import SourceLeases
@@ -31,7 +32,7 @@ def leases():
 
 def commit(leases, step, place, *, is_merged=True):
     named = PackedPlaces.pack({"web": place, "code": place, "unknown": place})
-    leases.reported("a", ONE, local_step=step, lease_id=0, position=0, named=named)
+    leases.reported("a", ONE, step, Places((0, 0), named))
     coverage = Coverage(step - 1)
     coverage.on_merged(0, step - is_merged, step)
     return leases.settle(lambda _: coverage, 1)

@@ -97,8 +97,7 @@ def test_mode_one_holds_the_round_when_standby_and_lease_store_are_down():
     core.on_lost(S, lease_held=False, now=1.0)
     for at in range(2, 60):
         assert released(core.on_written({ME}, None, lease_held=False, now=float(at))) == []
-        core.advance(lease_held=False, now=at + 0.99)
-    assert core.num_unsafe == 0
+        assert released(core.advance(lease_held=False, now=at + 0.99)) == []
 
 
 def test_mode_one_or_degrade_releases_unsafely_after_the_ack_timeout():
@@ -109,7 +108,6 @@ def test_mode_one_or_degrade_releases_unsafely_after_the_ack_timeout():
     assert released(core.advance(lease_held=False, now=1.0 + ACK_S - 0.01)) == []
     (release,) = released(core.advance(lease_held=False, now=1.0 + ACK_S))
     assert release == Release(11, False, False)
-    assert core.num_unsafe == 1
 
 
 def test_the_acknowledgement_of_the_standby_is_enough_without_the_lease():

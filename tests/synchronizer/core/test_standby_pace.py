@@ -25,6 +25,7 @@ class Hub:
 
     def __init__(self, *, lag=0, transfer_s=0.0, latency_s=0.0, mode="one", drops_slow=False):
         self.transfer_s, self.latency_s = transfer_s, latency_s
+        self.num_unsafe = 0
         self.now = self._due_at = self._free_at = 0.0
         self.holds_lease = True
         self.changes = []
@@ -66,6 +67,7 @@ class Hub:
         for effect in method(*arguments, lease_held=self.holds_lease, now=self.now):
             if isinstance(effect, Release):
                 self._is_waiting = False
+                self.num_unsafe += not effect.safe
             elif isinstance(effect, WriteInSync):
                 if (STANDBY in effect.standby_ids) != len(self.changes) % 2:
                     self.changes.append(self.now)
@@ -77,7 +79,7 @@ def test_standby_that_keeps_pace_but_never_has_the_newest_round_enters_the_set(m
     hub = Hub(lag=10, transfer_s=ROUND_S / 1.5, latency_s=ROUND_S, mode=mode)
     assert hub.run(10) == 1, "no round waits while it gains"
     hub.run(20)
-    assert (len(hub.changes), hub.core.members, hub.core.num_unsafe) == (1, {STANDBY}, 0)
+    assert (len(hub.changes), hub.core.members, hub.num_unsafe) == (1, {STANDBY}, 0)
 
 
 @pytest.mark.parametrize(
@@ -110,7 +112,7 @@ def test_standby_that_is_overdue_whenever_it_is_in_the_set_enters_ever_more_rare
 def test_slow_standby_keeps_its_place_by_default():
     hub = Hub(latency_s=2.0)
     assert hub.run(100) == pytest.approx(0.25, abs=0.01)
-    assert (hub.pace.slowdown, hub.changes) == (Slowdown(2.0, 0.75), [0.0])
+    assert (hub.pace.meter.slowdown, hub.changes) == (Slowdown(2.0, 0.75), [0.0])
 
 
 def test_dropped_standby_stays_out_until_it_passes_a_trial():
@@ -131,7 +133,7 @@ def test_no_standby_is_dropped_without_the_lease():
     hub = Hub(latency_s=2.0, drops_slow=True)
     hub.holds_lease = False
     hub.run(30)
-    assert (hub.pace.slowdown, hub.core.members) == (Slowdown(2.0, 0.75), {STANDBY})
+    assert (hub.pace.meter.slowdown, hub.core.members) == (Slowdown(2.0, 0.75), {STANDBY})
 
 
 def test_link_that_needs_most_of_a_long_round_keeps_its_standby_in_sync():

@@ -263,7 +263,6 @@ async def test_a_peer_that_holds_the_key_is_believed(role: str) -> None:
         assert (peer.address, peer.position) == (address, (4, 9))
         assert peer.leads == (leads if role == "leading" else None)
         assert asking.heard == [(claim, address if role == "leading" else "")]
-        assert asking.asker.num_unproven == 0
 
 
 @pytest.mark.asyncio
@@ -296,7 +295,6 @@ async def test_unsigned_peer_status_is_ignored(
         stranger.status = signed_status(stranger.status, KEY, stranger.nonces[-1])
         assert await asking.asker.ask() == []
         assert asking.heard == []
-        assert asking.asker.num_unproven == 3
         assert len(set(stranger.nonces)) == 3
         assert len([x for x in caplog.records if "BAD_CLAIM" in x.message]) == 1
 
@@ -321,7 +319,6 @@ async def test_an_answer_that_was_changed_on_the_way_is_not_believed(
     async with answering(Changes(board)) as address:
         asking = Asking(address)
         assert await asking.asker.ask() == []
-        assert asking.asker.num_unproven == 1
 
 
 @pytest.mark.asyncio

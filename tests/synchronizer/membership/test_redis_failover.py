@@ -9,7 +9,6 @@ import pytest
 from benchmarks.harness.polling import until, wait_for
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.security.identity import Role
-from synchronizer_server.membership.redis_client import NotReplicatedError
 from synchronizer_server.membership.redis_credentials import RedisFiles
 from tests.support.messages import numbers, raises
 from tests.support.synchronizer.lease_stores import CALLS, LEASE_CALLS, process_at, prolong, take
@@ -104,7 +103,7 @@ async def test_no_lease_call_succeeds_until_a_replica_has_its_result(layout):
         with frozen(*replicas):
             calls = [*LEASE_CALLS.values(), CALLS["set_quorum"]]
             errors = await asyncio.gather(*(x(process) for x in calls), return_exceptions=True)
-            assert all(isinstance(error, NotReplicatedError) for error in errors), errors
+            assert all("required replicas acknowledged" in str(error) for error in errors), errors
             assert numbers(process.client.trouble) == [0, 1]
             assert await careless.lease.set_in_sync(careless.claim(), ["c"], revision=9)
             await CALLS["heartbeat"](process)
@@ -114,7 +113,7 @@ async def test_no_lease_call_succeeds_until_a_replica_has_its_result(layout):
 async def test_a_primary_that_lost_its_replicas_confirms_nothing_if_one_is_required(layout):
     server = layout.server()
     async with process_at(server.address, timeout_s=1.0, min_replicas=1) as process:
-        with pytest.raises(NotReplicatedError, match="redis_min_replicas"):
+        with pytest.raises(DilocoError, match=r"required replicas.*redis_min_replicas"):
             await take(process.lease, process.claim())
 
 
