@@ -433,7 +433,7 @@ class Participant(ABC):
     def _step_session(self, step: Step, notes: Sequence[EncodedPosition]) -> None:
         session = self._root
         if self._position.has_new_data:
-            session.exchange.is_fine_tuning = True
+            session.exchange.claim_fine_tuning()
         loaders = combine_ranks(session.exchange.core.local_step + 1, notes)
         session.step(*step, self._probe.signals(loaders))
 
@@ -929,7 +929,7 @@ class Participant(ABC):
             SystemExit: see ``exit_on_sigterm``.
         """
         if self._session is not None:
-            self._session.exchange.connection.keeps_warnings = True
+            self._session.exchange.connection.keep_warnings_for_leave()
         # After SIGTERM, all ranks raise at the same step boundary.
         is_stop = kind in (None, SystemExit, StopIteration) and termination.is_requested()
         # A stop must not look like the end of the training. In a run without a length, that matters

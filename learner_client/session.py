@@ -160,7 +160,7 @@ class Session:
         """Starts the background thread, and writes the published parameters into the model."""
         connection = self.exchange.connection
         if isinstance(worker := self._open_worker(loop=None), Worker):
-            self.exchange.may_wait = True
+            self.exchange.allow_waiting()
             worker.start_thread()
         with self._joining(), contextlib.closing(connection.errands):
             waiting = connection.join_progress, self._options.join_timeout_s, connection.errands
@@ -257,7 +257,7 @@ class Session:
         # Every learner looks, because the first round may do without any one of them.
         is_open = self.grant.settings.recipe == AUTO_RECIPE and not self.grant.global_step
         if is_open and self._is_pretrained():
-            self.exchange.is_fine_tuning = True
+            self.exchange.claim_fine_tuning()
         self._stepped_at = self._clock()
         self._is_training = True
         self.journal.on_join(self.exchange)
@@ -286,7 +286,7 @@ class Session:
         if num_tokens < 0:
             raise UsageError(Reason.CONFIG_INVALID, f"num_tokens is {num_tokens}; at least 0")
         self.exchange.connection.raise_if_failed()
-        self.exchange.signals = signals
+        self.exchange.record_signals(signals)
         self.states.before_step()
         if self._model is not None:
             self._model.check_step(self.exchange.layout)

@@ -123,10 +123,6 @@ def run_command(
 
     With a COMMAND, such as `python train.py`, the learners of the new fleet are copies of it.
     """
-    has_all = _ALL in map(str.lower, scenarios)
-    if has_all and len(scenarios) > 1:
-        raise UsageError(Reason.CONFIG_CONFLICT, "`all` runs every scenario; give it alone")
-    names = list(SHIPPED) if has_all else list(scenarios)
     if attach is not None and injector != "process":
         raise UsageError(Reason.CONFIG_CONFLICT, "--attach requires --injector process")
     if command and (attach is not None or injector != "process"):
@@ -135,9 +131,7 @@ def run_command(
             Reason.CONFIG_CONFLICT,
             f"a command starts a new fleet, but {other} uses a running one; leave out one of them",
         )
-    if out is not None and len(names) > 1:
-        raise UsageError(Reason.CONFIG_CONFLICT, "--out takes the result of one scenario")
-    loaded = [load_scenario(name, short=short) for name in names]
+    loaded = _load(scenarios, short=short, has_out=out is not None)
     given = {"address": address, "context": len(context) > 1, "partition": partition != "auto"}
     if injector != "kubernetes" and (flag := next(filter(given.get, given), "")):
         raise UsageError(Reason.CONFIG_CONFLICT, f"--{flag} requires --injector kubernetes")
@@ -162,6 +156,16 @@ def run_command(
         if scenarios == (_ALL,) and not experiments.starts_fleet:
             loaded = experiments.applicable(loaded)
         return experiments.run_all(loaded)
+
+
+def _load(names: tuple[str, ...], *, short: bool, has_out: bool) -> list[Scenario]:
+    if _ALL in map(str.lower, names):
+        if len(names) > 1:
+            raise UsageError(Reason.CONFIG_CONFLICT, "`all` runs every scenario; give it alone")
+        names = tuple(SHIPPED)
+    if has_out and len(names) > 1:
+        raise UsageError(Reason.CONFIG_CONFLICT, "--out takes the result of one scenario")
+    return [load_scenario(name, short=short) for name in names]
 
 
 @dataclass(slots=True, kw_only=True)

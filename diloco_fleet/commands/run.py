@@ -226,10 +226,7 @@ def command(
             files = stack.enter_context(new_run(run_dir or RUNS_FOLDER / given.run.value.run_id))
             if snapshot is not None and source is None:
                 given, source = source_of_new_run(given)
-        with importing():  # Torch counts the GPUs.
-            check_machine(given, os.environ)
-        if redis := given.fleet.value.redis:
-            require_secure_redis(redis, insecure=insecure)
+        _check_surroundings(given, insecure=insecure)
         resolved = with_corpus(files, given)
         if resume:
             check_stores(files, resolved)
@@ -260,6 +257,13 @@ def _restore(
         click.echo(branch_from(files, resolved, source, snapshot, skip_data=skip_data))
         return
     resume_from(files, run_id, snapshot, click.echo, snapshots=fleet.snapshots, skip_data=skip_data)
+
+
+def _check_surroundings(given: Resolved, *, insecure: bool) -> None:
+    with importing():  # Torch counts the GPUs.
+        check_machine(given, os.environ)
+    if redis := given.fleet.value.redis:
+        require_secure_redis(redis, insecure=insecure)
 
 
 def _resolve_new(

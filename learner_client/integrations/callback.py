@@ -218,10 +218,7 @@ class LearnerCallback:
         for name, value in defaults.items():
             if options.get(name) is None and not environ.get(ENV_PREFIX + name.upper(), "").strip():
                 options[name] = value
-        stated = check_fingerprints(options.get("fingerprints") or {})
-        options["fingerprints"] = tokenizer_fingerprint(self.tokenizer) | stated
-        if hasattr(self.tokenizer, "save_pretrained"):
-            options.setdefault("tokenizer", self.tokenizer)
+        self._add_tokenizer(options)
         learner: Learner | Island
         is_sharded = any(hasattr(x, "device_mesh") for part in parts for x in part.parameters())
         if placement is not None or is_sharded or is_engine(whole) or _has_several_ranks():
@@ -240,6 +237,13 @@ class LearnerCallback:
         self.figures = Figures(self._learner)
         self._ended = _ended.setdefault(getattr(parts[0], "module", parts[0]), [])
         self._begin_progress()
+
+    def _add_tokenizer(self, options: dict[str, Any]) -> None:
+        """Adds the trainer's tokenizer to a learner's arguments, unless they state their own."""
+        stated = check_fingerprints(options.get("fingerprints") or {})
+        options["fingerprints"] = tokenizer_fingerprint(self.tokenizer) | stated
+        if hasattr(self.tokenizer, "save_pretrained"):
+            options.setdefault("tokenizer", self.tokenizer)
 
     def _begin_progress(self) -> None:
         """Resets the state of schedules and counts for a new join, and reads the recorded count."""
@@ -490,25 +494,18 @@ class LearnerCallback:
         Raises:
             UsageError: ``CONFIG_CONFLICT`` if it cannot, and a restore has discarded those steps.
         """
-        if (recorded := self._recorded_count) is not None:
-            # After a restore with --skip-data, the count returns to the snapshot's, unless it is
-            # tied to the data. Without feed and loader, the script picks the data by the epoch.
-            is_tied = counts_epochs or not can_go_back or (feed is None and loader is None)
-            recorded = recorded.after_skip(follows_data=is_tied or self._sets_length)
-            self._recorded_count = recorded
+        # Without feed and loader, the script picks the data by the epoch.
+        is_tied = counts_epochs or not can_go_back or (feed is None and loader is None)
+        recorded = self._follow_skip(is_tied)
         run = self.learner.settings
-        own = replace(
-            own,
-            stage=self._trainer_stage,
-            first_limit=self._ended[0].first_limit if self._ended else own.limit,
-            branch_step=self.learner.branch_step,
-        )
+        first_limit = self._ended[0].first_limit if self._ended else own.limit
+        own = replace(own, first_limit=first_limit, branch_step=self.learner.branch_step)
         is_fitted = self.stretch_schedule and (run.has_end or self.is_script_unchanged)
         decays = any(is_fitted or length <= own.limit for length in lengths)
         self._follows_count = decays
         self._update_place = update_place
         start = Start(
-            own=own,
+            own=replace(own, stage=self._trainer_stage),
             counts_epochs=counts_epochs,
             data=_classify_source(loader) if feed is None else feed.classify(recorded),
             is_stage_stated=self._stated_stage is not None,
@@ -525,13 +522,17 @@ class LearnerCallback:
             self._count = count = replace(count, epoch=self._leased.epoch)
         self._has_gone_back = recorded is not None and max(count.step, recorded.step) < own.step
         if self._has_gone_back:
-            if not can_go_back:
-                raise self._leave_for_discarded(own.step)
-            rewind(schedulers)
-            self._warn_of_going_back(own.step, count.step)
+            self._go_back(own.step, count.step, schedulers, is_able=can_go_back)
         self._max_steps = own.limit or math.inf
         self._begin_schedule(is_own=self._has_own_schedule or count.has_own_schedule)
         return count
+
+    def _follow_skip(self, is_tied_to_data: bool) -> Count | None:
+        """After a restore with --skip-data, returns the count to the snapshot's, unless tied."""
+        if (recorded := self._recorded_count) is not None:
+            follows_data = is_tied_to_data or self._sets_length
+            self._recorded_count = recorded.after_skip(follows_data=follows_data)
+        return self._recorded_count
 
     def _decide_count(self, start: Start) -> Count:
         """On rank 0, chooses between continuing the recorded count and beginning another."""
@@ -612,7 +613,13 @@ class LearnerCallback:
         self.__exit__(UsageError, error, None)
         return error
 
-    def _warn_of_going_back(self, own_step: int, step: int) -> None:
+    def _go_back(
+        self, own_step: int, step: int, schedulers: Sequence[LRScheduler], *, is_able: bool
+    ) -> None:
+        """Rewinds the checkpoint's schedulers and warns, or raises if not ``is_able``."""
+        if not is_able:
+            raise self._leave_for_discarded(own_step)
+        rewind(schedulers)
         went_back = (
             f"the run was restored from a snapshot, so the trainer continues at step {step:,} and "
             f"not at its checkpoint's {own_step:,}"

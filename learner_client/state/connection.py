@@ -39,10 +39,6 @@ class SharedConnection:
     Attributes:
         state, online, reason, detail: as in `Change`.
         last_failure: the most recent error with its reason, even after a reconnection.
-        may_train: delays training until it returns True. Only `on_all_fragments_held` calls it, so
-            call that method again when the answer changes.
-        keeps_warnings: leaves the warnings to the ``Leave`` request. A closing report stream could
-            lose them.
         failure: the error that ends this process's training, if any.
         synced: done once the learner holds every fragment, and training may start.
         join_progress: advances while the initial parameters or a peer's state are transferred.
@@ -71,7 +67,7 @@ class SharedConnection:
         self._on_change = on_change
         self._start_up = StartUp()
         self._offline_log_level = logging.WARNING
-        self.may_train: Callable[[], bool] = lambda: True
+        self._may_train: Callable[[], bool] = lambda: True
 
     @property
     def is_final(self) -> bool:
@@ -104,6 +100,10 @@ class SharedConnection:
         if message:
             _LOG.warning("%s: %s: %s", self._learner_id, reason, message)
         self._warnings.append((reason, message[:_MAX_CHARACTERS]))  # An outage keeps the newest.
+
+    def keep_warnings_for_leave(self) -> None:
+        """Leaves the warnings to the ``Leave`` request. A closing report stream could lose them."""
+        self.keeps_warnings = True
 
     def take_warnings(self) -> Iterator[tuple[Reason, str]]:
         """Removes and yields the warnings, oldest first. Only the background thread calls it."""
@@ -176,9 +176,16 @@ class SharedConnection:
             why = f"the connection ended before the parameters came: {self.detail}"
             self.synced.set_exception(DilocoError(Reason.UNAVAILABLE, why))
 
+    def hold_training_until(self, may_train: Callable[[], bool]) -> None:
+        """Delays training until ``may_train`` returns True.
+
+        Only `on_all_fragments_held` calls it, so call that method again when the answer changes.
+        """
+        self._may_train = may_train
+
     def on_all_fragments_held(self) -> None:
         """Lets training start once every fragment is held, unless a recovery is still pending."""
-        if not self.may_train():
+        if not self._may_train():
             return
         self.on_event(Event.SYNCED)
         if not self.synced.done():

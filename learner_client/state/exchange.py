@@ -1,8 +1,8 @@
 """The fragments and reports that the training thread and the background thread share.
 
-One lock guards the fields that must change together, which change only through the methods of
-`Exchange`. It is held only for a few assignments, never during a tensor copy, a network call or a
-wait. A training step therefore never blocks on the network. Single flags and counters need no lock.
+`Exchange` changes only through its own methods. One lock guards the fields that must change
+together. The lock is held only for a few assignments, never during a tensor copy, a network call or
+a wait. A training step therefore never blocks on the network.
 
 A fragment passes through it as follows:
 
@@ -31,7 +31,7 @@ from decoupled_diloco.layout.in_flight import most_retained
 from decoupled_diloco.values.endings import RunProgress
 from decoupled_diloco.values.versions import Version
 from learner_client.checkpoint.tracing import Tracer
-from learner_client.compat.prefixes import NO_PREFIXES
+from learner_client.compat.prefixes import NO_PREFIXES, Prefixes
 from learner_client.core.connection import Change, State
 from learner_client.core.learner_core import (
     LearnerCore,
@@ -83,7 +83,6 @@ class Exchange:
         self.may_wait = False
         """Whether a thread of its own brings the updates, so that training can wait for them."""
         self.is_fine_tuning = False
-        """Whether reports state that the weights look trained, or that a branch's data is new."""
         self._scheduled_step = 0
         """The newest schedule's paced step. Like an update, it takes effect at a boundary."""
         self.prefixes = NO_PREFIXES
@@ -95,7 +94,6 @@ class Exchange:
         self.trace = Tracer()
         self.is_divided = is_divided
         self.is_caught_up = False
-        """False while updates may be missed, from the end of a watch until `on_caught_up`."""
         self.pushed_global_step = 0
         """The round of the newest push that has begun."""
         self.non_finite_step = -1
@@ -162,6 +160,14 @@ class Exchange:
 
     # -- background thread -----------------------------------------------------------------
 
+    def adopt_prefixes(self, prefixes: Prefixes) -> None:
+        """Records the prefixes that precede the model's names in the run."""
+        self.prefixes = prefixes
+
+    def allow_waiting(self) -> None:
+        """Sets `may_wait`, before the first join."""
+        self.may_wait = True
+
     def begin(self, core: LearnerCore, layout: Layout, bases: Mapping[int, Published]) -> None:
         """Installs the layout and the bookkeeping after the first join."""
         with self._lock:
@@ -212,6 +218,10 @@ class Exchange:
         """Records the progress of a run whose length is the script's. Either thread may call it."""
         with self._lock:
             self._renew_progress(num_samples=num_samples, total_samples=total, own_samples=own)
+
+    def on_watch_ended(self) -> None:
+        """Records that updates may be missed from now on, until a new stream has caught up."""
+        self.is_caught_up = False
 
     def on_caught_up(self, confirm: Callable[[Mapping[int, Version]], None]) -> None:
         """Records that all updates from before the stream opened have been offered.
@@ -321,6 +331,14 @@ class Exchange:
             self._scheduled_step = paced_step
 
     # -- training thread, in this order ----------------------------------------------------
+
+    def claim_fine_tuning(self) -> None:
+        """Has the reports state that the weights look trained, or that a branch's data is new."""
+        self.is_fine_tuning = True
+
+    def record_signals(self, signals: Signals) -> None:
+        """Records this step's observations for the next reports."""
+        self.signals = signals
 
     def count_step(self, num_tokens: int) -> list[Update]:
         """Counts a step and takes the pending updates, in order."""

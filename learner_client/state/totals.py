@@ -28,3 +28,12 @@ class Counts:
     num_digest_mismatches: int = 0
     bytes_up: int = 0
     bytes_down: int = 0
+
+    def count_bytes(self, *, up: int = 0, down: int = 0) -> None:
+        """Counts the payload bytes of pushes and updates."""
+        self.bytes_up += up
+        self.bytes_down += down
+
+    def on_digest_mismatch(self) -> None:
+        """Counts an update that did not lead to the published version."""
+        self.num_digest_mismatches += 1

@@ -143,7 +143,8 @@ class Admission:
             return False
         run = await _fetch_if_served(link.transport)
         stored = [] if run is None else [spec.name for spec in run.tensors]
-        link.exchange.prefixes = prefixes_in(stored, {spec.name for spec in link.carrier.tensors})
+        own = {spec.name for spec in link.carrier.tensors}
+        link.exchange.adopt_prefixes(prefixes_in(stored, own))
         return link.exchange.prefixes != NO_PREFIXES
 
     def _request_with(self, **fields: Any) -> synchronizer_pb2.JoinRequest:  # noqa: ANN401

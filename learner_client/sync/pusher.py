@@ -355,7 +355,7 @@ class Pusher:
                 self._last_error = ""
                 self._link.snapshots.observe(response.clock)
                 if response.outcome != pb.PUSH_OUTCOME_RESUME:
-                    self._link.exchange.counts.bytes_up += len(payload)
+                    self._link.exchange.counts.count_bytes(up=len(payload))
                     return response
                 if header.is_relayed and response.shard_addresses:
                     # The site's relay has failed, so the leader wants the push directly.

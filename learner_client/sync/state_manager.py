@@ -326,7 +326,7 @@ class StateManager:
                 lambda offer: self._choose_source(offer, published=watcher.versions),
                 self._num_inner_bytes,
             )
-            link.exchange.connection.may_train = self._recoverer.may_train
+            link.exchange.connection.hold_training_until(self._recoverer.may_train)
         return self._recoverer
 
     # -- on the training thread ------------------------------------------------------------

@@ -228,7 +228,7 @@ class Watcher:
                 try:
                     await self._stream(grant)
                 finally:
-                    exchange.is_caught_up = False
+                    exchange.on_watch_ended()
             except DilocoError as error:
                 self._recover_from(error)
                 await self._link.runtime.back_off(self._backoff)
@@ -242,7 +242,7 @@ class Watcher:
             self._held.pop(int(fragment), None)
             self._candidates.pop(int(fragment), None)
             if error.reason is Reason.DIGEST_MISMATCH:
-                self._link.exchange.counts.num_digest_mismatches += 1
+                self._link.exchange.counts.on_digest_mismatch()
                 _LOG.error("%s: %s", learner_id, error)
             else:
                 _LOG.warning("%s: %s", learner_id, error)
@@ -384,7 +384,7 @@ class Watcher:
         self._held[index] = (result, vector)
         self._candidates.pop(index, None)
         self._maybe_outdated.discard(index)
-        exchange.counts.bytes_down += num_bytes
+        exchange.counts.count_bytes(down=num_bytes)
         self._link.snapshots.confirm({index: result})
         exchange.offer(
             Update(fragment=index, version=result, vector=vector, num_tokens=self._run_tokens)

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from decoupled_diloco.errors import Reason, UsageError
-from learner_client.data.order import Permutation
+from learner_client.data.permutation import Permutation
 from learner_client.train.tokens.cache import CachedTokens
 from learner_client.train.tokens.index import ShardIndex
 

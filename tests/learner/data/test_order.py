@@ -7,7 +7,8 @@ import pytest
 import torch
 
 from learner_client.data import order
-from learner_client.data.order import Permutation, SampleOrder, epoch_order
+from learner_client.data.order import SampleOrder, epoch_order
+from learner_client.data.permutation import Permutation
 
 
 def released_order(length, epoch, seed):

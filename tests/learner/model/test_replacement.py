@@ -43,7 +43,7 @@ def train(change, at, *, is_hooked=True, **options):
     if is_hooked:
         options |= {"optimizer": optimizer, "tokens_per_step": 1}
     with served() as run, Learner(model, address=run.address, learner_id="a", **options) as learner:
-        learner._root.exchange.connection.keeps_warnings = True
+        learner._root.exchange.connection.keep_warnings_for_leave()
         for step in range(max(at) + 1):
             if step in at:
                 change(model)

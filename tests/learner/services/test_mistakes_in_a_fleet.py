@@ -270,7 +270,7 @@ async def test_warning_at_the_end_of_the_block_reaches_the_leader_with_the_leave
     async with serving(settings=settings(num_learners=1, quorum=1)) as fleet:
         async with Loop(fleet, "a") as a:
             await train(a, steps=1)
-            a.learner._root.exchange.connection.keeps_warnings = True
+            a.learner._root.exchange.connection.keep_warnings_for_leave()
             a.learner._root.warn(Reason.WEIGHTS_REPLACED, "they have changed")
             await train(a, steps=2)
             assert warnings_of(fleet) == []
