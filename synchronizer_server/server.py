@@ -30,6 +30,7 @@ from decoupled_diloco.rpc.channel import (
 )
 from decoupled_diloco.security.codes import DEFAULT_DAYS, Code
 from decoupled_diloco.settings import RunSettings
+from decoupled_diloco.tasks import cancel, first_of
 from decoupled_diloco.telemetry.journal import Journal
 from decoupled_diloco.v1 import (
     admin_pb2_grpc,
@@ -88,7 +89,6 @@ from synchronizer_server.store.scrubbing import Scrubber
 from synchronizer_server.store.snapshots import STAGING
 from synchronizer_server.store.stored_settings import check_settings, record_settings
 from synchronizer_server.tape.recording import TapeOptions
-from synchronizer_server.tasks import cancel, first_of
 
 logger = logging.getLogger(__name__)
 
@@ -379,9 +379,7 @@ class Server:
         try:
             await node.run(self._stopping, serve, resharding.run)
         finally:
-            for task in beside:
-                task.cancel()
-            await asyncio.gather(*beside, return_exceptions=True)
+            await cancel(*beside)
             await ports.stop()
             if page is not None:
                 await page.stop()

@@ -16,11 +16,11 @@ import torch
 from torch import nn
 
 from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.tasks import cancel
 from decoupled_diloco.v1 import admin_pb2
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from learner_client import Learner
 from learner_client.transport.grpc import GrpcTransport
-from learner_client.transport.tasks import cancel
 
 WIDTH = 8
 NUM_LAYERS = 24

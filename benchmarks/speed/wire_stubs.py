@@ -25,13 +25,13 @@ from decoupled_diloco.protocol import PROTOCOL_VERSION
 from decoupled_diloco.rpc.range_updates import range_request
 from decoupled_diloco.rpc.settings_proto import settings_from_proto
 from decoupled_diloco.rpc.wire import tensors_to, version_from
+from decoupled_diloco.tasks import cancel
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
 from learner_client.sync.push_messages import Ranges, encode, encode_for, ranges_at
 from learner_client.sync.routes import Routes
 from learner_client.sync.uplink import Upload
 from learner_client.transport.grpc import GrpcTransport
-from learner_client.transport.tasks import cancel
 
 Encoded = tuple[types_pb2.Encoding, Payload | Ranges]
 

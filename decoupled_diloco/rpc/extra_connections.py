@@ -22,6 +22,7 @@ from decoupled_diloco.rpc.stripes import (
     new_transfer_id,
 )
 from decoupled_diloco.security.credentials import Security
+from decoupled_diloco.tasks import cancel
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
 
@@ -235,10 +236,7 @@ class DownloadStripes(Collector):
 
     async def aclose(self) -> None:
         """Ends the stripes."""
-        for reader in self._readers.values():
-            reader.cancel()
-        if self._readers:
-            await asyncio.gather(*self._readers.values(), return_exceptions=True)
+        await cancel(*self._readers.values())
 
     def _on_lost(self) -> None:
         # All of them rest, so that the next attempt cannot fail in the same way.

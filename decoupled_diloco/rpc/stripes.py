@@ -18,8 +18,8 @@ from typing import Final
 from decoupled_diloco.codecs import Payload
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.raw_chunks import BulkMessage, raw_message
-from decoupled_diloco.rpc.reachability import is_set_within
 from decoupled_diloco.rpc.wire import malformed
+from decoupled_diloco.tasks import is_set_within
 from decoupled_diloco.v1 import types_pb2
 
 MAX_CONNECTIONS: Final = 8

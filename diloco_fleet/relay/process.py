@@ -12,6 +12,7 @@ from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.rpc.channel import check_target, parse_address
 from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.security.identity import Role, named_by, relay_id
+from decoupled_diloco.tasks import first_of
 from decoupled_diloco.v1 import shard_pb2, synchronizer_pb2_grpc
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from diloco_fleet.relay.relay import Relay
@@ -21,7 +22,6 @@ from synchronizer_server.rpc.refusals import Refusals
 from synchronizer_server.runner import ThreadRunner
 from synchronizer_server.service.shard import RangeService
 from synchronizer_server.settings import ServerSettings
-from synchronizer_server.tasks import first_of
 
 logger = logging.getLogger(__name__)
 

@@ -20,6 +20,7 @@ from decoupled_diloco.security.credentials import PLAINTEXT, Security
 from decoupled_diloco.security.identity import relay_id
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage.range_files import Position
+from decoupled_diloco.tasks import cancel
 from decoupled_diloco.telemetry.logs import ChangeLogger
 from decoupled_diloco.v1 import shard_pb2
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
@@ -33,7 +34,6 @@ from synchronizer_server.fragments.arrivals import Inbox
 from synchronizer_server.fragments.updates import Update, saves_bytes
 from synchronizer_server.runner import Runner
 from synchronizer_server.shards.session import not_connected
-from synchronizer_server.tasks import cancel
 
 logger = logging.getLogger(__name__)
 

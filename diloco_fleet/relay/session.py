@@ -13,6 +13,7 @@ from decoupled_diloco.rpc.range_updates import range_request
 from decoupled_diloco.rpc.wire import malformed, version_from
 from decoupled_diloco.security.identity import relay_id
 from decoupled_diloco.settings import RunSettings
+from decoupled_diloco.tasks import shield
 from decoupled_diloco.v1 import shard_pb2, types_pb2
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.values.versions import Version
@@ -26,7 +27,6 @@ from synchronizer_server.runner import Runner
 from synchronizer_server.shards.control_stream import Obeying
 from synchronizer_server.shards.description import read_run
 from synchronizer_server.shards.session import BEATS_PER_TIMEOUT, not_connected
-from synchronizer_server.tasks import shield
 
 
 @dataclass(eq=False)

@@ -13,6 +13,7 @@ from typing import Concatenate, Final, NamedTuple
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.range_updates import RangeUpdate
 from decoupled_diloco.rpc.stripes import MAX_STRIPED_SIBLINGS
+from decoupled_diloco.tasks import cancel, guarded
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
 from learner_client.core.retry import Backoff
@@ -28,7 +29,6 @@ from learner_client.sync.push_messages import RangePayload
 from learner_client.sync.routes import CHUNK_PATIENCE_S, PATIENCE_S, Routes
 from learner_client.sync.uplink import Upload
 from learner_client.transport.leaders import LeaderSearch
-from learner_client.transport.tasks import cancel, guarded
 
 Search = Callable[[str], LeaderSearch]
 """Returns a search that knows only the given address, with this rank's credentials."""

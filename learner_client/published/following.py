@@ -18,6 +18,7 @@ from decoupled_diloco.rpc.settings_proto import settings_from_proto
 from decoupled_diloco.rpc.wire import tensors_from
 from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.storage.buffer_sets import BufferSet
+from decoupled_diloco.tasks import cancel
 from decoupled_diloco.threads import Thread, thread_pool
 from decoupled_diloco.v1 import admin_pb2
 from decoupled_diloco.values.endings import TRAINED_VARIABLE
@@ -33,7 +34,6 @@ from learner_client.transport.buffers import download_buffers
 from learner_client.transport.grpc import GrpcTransport
 from learner_client.transport.leaders import LeaderSearch
 from learner_client.transport.run_info import describe_run
-from learner_client.transport.tasks import cancel
 
 _LOG = logging.getLogger(__name__)
 

@@ -17,6 +17,7 @@ from decoupled_diloco.codecs import chunk_message
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, crosses_half, reach
 from decoupled_diloco.rpc.wire import incarnation_to
+from decoupled_diloco.tasks import cancel
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from learner_client.checkpoint.registry import Registry
 from learner_client.checkpoint.transfer import OutgoingTensors
@@ -26,7 +27,6 @@ from learner_client.state.grants import Grant
 from learner_client.sync import striped_recovery
 from learner_client.sync.lane import OutgoingInLane
 from learner_client.sync.link import LearnerLink
-from learner_client.transport.tasks import cancel
 
 _LOG = logging.getLogger("learner_client")
 

@@ -12,11 +12,11 @@ import time
 from typing import Final
 
 from decoupled_diloco.errors import DilocoError
+from decoupled_diloco.tasks import ends_within
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from learner_client.core.progress import ProgressMeter, Reminder, Watchdog
 from learner_client.state.errands import Errands
 from learner_client.sync.link import LearnerLink
-from learner_client.transport.tasks import ends_within
 
 _POLLS_PER_TIMEOUT: Final = 16
 _FOLLOW_S: Final = 2.0

@@ -29,6 +29,7 @@ from decoupled_diloco.rpc.stripes import (
 )
 from decoupled_diloco.rpc.wire import held_from, held_to, malformed, version_from
 from decoupled_diloco.settings import RunSettings
+from decoupled_diloco.tasks import cancel, ends_within, guarded
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1.types_pb2 import Clock
 from decoupled_diloco.values.versions import Version
@@ -46,7 +47,6 @@ from learner_client.sync.updates import (
     decode_range,
 )
 from learner_client.transport.leaders import LeaderSearch
-from learner_client.transport.tasks import cancel, ends_within, guarded
 
 _LOG = logging.getLogger(__name__)
 

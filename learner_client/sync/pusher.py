@@ -20,6 +20,7 @@ from decoupled_diloco.errors import HARMFUL, DilocoError, Reason, reason_of
 from decoupled_diloco.layout import Fragment
 from decoupled_diloco.layout.in_flight import most_pushes
 from decoupled_diloco.rpc.wire import incarnation_to, version_to
+from decoupled_diloco.tasks import cancel
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from learner_client.core.learner_core import PullRequest, Stamp
 from learner_client.core.retry import LEAVES, REJOIN, Backoff
@@ -31,7 +32,6 @@ from learner_client.sync.link import LearnerLink
 from learner_client.sync.push_messages import Body, redirect
 from learner_client.sync.uplink import Uplink, Upload
 from learner_client.transport.leaders import number_in
-from learner_client.transport.tasks import cancel
 
 _LOG = logging.getLogger("learner_client")
 

@@ -26,18 +26,17 @@ from decoupled_diloco.rpc.extra_connections import (
     Striping,
 )
 from decoupled_diloco.rpc.range_updates import RangeUpdate
-from decoupled_diloco.rpc.reachability import while_reachable
 from decoupled_diloco.rpc.stripes import (
     MAX_CONNECTIONS,
     is_stripe_lost,
 )
+from decoupled_diloco.tasks import cancel, while_reachable
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from learner_client.core.progress import ProgressMeter
 from learner_client.sync import striped_watch
 from learner_client.sync.push_messages import Body, Parts, RangePayload, Ranges, send
 from learner_client.sync.uplink import Upload
 from learner_client.transport.grpc import Transport
-from learner_client.transport.tasks import cancel
 
 _LOG = logging.getLogger("learner_client")
 

@@ -24,10 +24,10 @@ from decoupled_diloco.rpc.stripes import (
     STRIPE_CHUNK_BYTES,
     new_transfer_id,
 )
+from decoupled_diloco.tasks import cancel
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from learner_client.sync.uplink import Upload
 from learner_client.transport.grpc import Transport
-from learner_client.transport.tasks import cancel
 
 PATIENCE_S: Final = 0.5
 """Seconds to wait for confirmations after the last chunk, in addition to `_ROUND_TRIPS`."""

@@ -19,10 +19,10 @@ from decoupled_diloco.rpc.extra_connections import (
 )
 from decoupled_diloco.rpc.stripes import Dealer, new_transfer_id
 from decoupled_diloco.rpc.wire import incarnation_to
+from decoupled_diloco.tasks import cancel
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from learner_client.state.grants import Grant
 from learner_client.sync.link import LearnerLink
-from learner_client.transport.tasks import cancel
 
 Requests = AsyncGenerator[pb.RecoverRequest]
 Responses = AsyncGenerator[pb.RecoverResponse]

@@ -31,6 +31,7 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Fragment, Layout
 from decoupled_diloco.rpc.range_updates import range_request
 from decoupled_diloco.rpc.wire import held_to, incarnation_to, malformed, version_from
+from decoupled_diloco.tasks import cancel
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1.types_pb2 import Clock
 from decoupled_diloco.values.versions import Version
@@ -40,7 +41,6 @@ from learner_client.state.grants import Grant, Update
 from learner_client.sync.carrier import Fetched
 from learner_client.sync.link import LearnerLink
 from learner_client.sync.updates import FRAGMENT_BROKEN, StagedUpdate, UpdateStager
-from learner_client.transport.tasks import cancel
 
 _LOG = logging.getLogger("learner_client")
 

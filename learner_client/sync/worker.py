@@ -24,6 +24,7 @@ from decoupled_diloco.compat.wire import with_flags
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.event_loop import loop_factory
 from decoupled_diloco.rpc.wire import incarnation_to
+from decoupled_diloco.tasks import cancel, together
 from decoupled_diloco.threads import Thread, thread_pool
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.values.versions import Incarnation
@@ -41,7 +42,6 @@ from learner_client.sync.pusher import Pusher
 from learner_client.sync.recovery import Recoverer
 from learner_client.sync.state_manager import StateManager
 from learner_client.sync.watcher import Watcher
-from learner_client.transport.tasks import cancel, together
 
 _LOG = logging.getLogger("learner_client")
 

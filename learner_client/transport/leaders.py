@@ -15,6 +15,7 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.channel import check_target
 from decoupled_diloco.rpc.wire import run_request
 from decoupled_diloco.security.credentials import PLAINTEXT, Security
+from decoupled_diloco.tasks import cancel
 from decoupled_diloco.v1 import admin_pb2, synchronizer_pb2, types_pb2
 from learner_client.config.addresses import read_addresses, usable_addresses
 from learner_client.core.leadership import Answer, Leadership, Move, Stall
@@ -22,7 +23,6 @@ from learner_client.core.progress import Reminder
 from learner_client.core.retry import REJOIN, Backoff, is_fatal
 from learner_client.transport.grpc import GrpcTransport, SwitchingTransport, Transport
 from learner_client.transport.runtime import Runtime
-from learner_client.transport.tasks import cancel
 
 _LOG = logging.getLogger("learner_client")
 

@@ -15,7 +15,7 @@ from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.claims import Claim
-from decoupled_diloco.rpc.reachability import is_set_within
+from decoupled_diloco.tasks import is_set_within
 from decoupled_diloco.telemetry.logs import ChangeLogger
 from synchronizer_server.core import election as lease
 from synchronizer_server.core.election import Candidate, Holder, LeaseCore, LeaseReading, Role

@@ -14,6 +14,7 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, crosses_half, reach
 from decoupled_diloco.layout import Range
 from decoupled_diloco.rpc.wire import incarnation_from, malformed
+from decoupled_diloco.tasks import interrupted_by
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
 from decoupled_diloco.values.versions import SLAB
@@ -22,7 +23,6 @@ from synchronizer_server.fragments.pending_pushes import PendingPush
 from synchronizer_server.rpc.convert import check_id
 from synchronizer_server.rpc.limits import MAX_PER_PEER, MAX_STRIPES, StreamLimits
 from synchronizer_server.rpc.stripes import StripedPushes
-from synchronizer_server.tasks import interrupted_by
 
 PAYLOAD_KINDS: Final = (pb.PUSH_KIND_RANGE, pb.PUSH_KIND_PART, pb.PUSH_KIND_STRIPE)
 """The kinds of stream that only carry a payload, whose push has its header on another one."""

@@ -20,7 +20,6 @@ from typing import Final
 
 from decoupled_diloco.compat.wire import with_flags
 from decoupled_diloco.errors import DilocoError, Reason
-from decoupled_diloco.rpc.reachability import is_set_within
 from decoupled_diloco.rpc.wire import incarnation_from
 from decoupled_diloco.storage.buffer_sets import (
     MAX_PAYLOAD_BYTES,
@@ -30,12 +29,12 @@ from decoupled_diloco.storage.buffer_sets import (
     constants_in,
     newly_non_finite,
 )
+from decoupled_diloco.tasks import is_set_within, shield
 from decoupled_diloco.telemetry.logs import ChangeLogger
 from decoupled_diloco.v1 import buffers_pb2 as pb
 from synchronizer_server.leader.term import LeaderTerm
 from synchronizer_server.rpc.convert import check_id
 from synchronizer_server.rpc.limits import MAX_OBSERVERS, MAX_PER_PEER, time_limit
-from synchronizer_server.tasks import shield
 
 logger = logging.getLogger(__name__)
 

@@ -22,9 +22,9 @@ from dataclasses import replace
 from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason
-from decoupled_diloco.rpc.reachability import is_set_within
 from decoupled_diloco.rpc.wire import curves_to, malformed
 from decoupled_diloco.storage.snapshots import SnapshotName
+from decoupled_diloco.tasks import is_set_within
 from decoupled_diloco.v1 import admin_pb2 as pb
 from decoupled_diloco.values.curves import MAX_NAMES, Curves, Point, RunningMean, sampled
 from synchronizer_server.core.effects import RoundSummary

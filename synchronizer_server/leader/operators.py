@@ -16,13 +16,13 @@ from google.protobuf.message import Message
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.rpc.wire import version_to
 from decoupled_diloco.settings import quorum_above_learners
+from decoupled_diloco.tasks import shield
 from decoupled_diloco.v1 import admin_pb2 as pb
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.roster import LearnerState
 from synchronizer_server.leader.engine import Engine
 from synchronizer_server.leader.heartbeats import remove_learner
 from synchronizer_server.rpc.convert import check_id, one_line
-from synchronizer_server.tasks import shield
 
 logger = logging.getLogger(__name__)
 

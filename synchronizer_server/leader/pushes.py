@@ -8,6 +8,7 @@ from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.wire import check_count, malformed, version_from
+from decoupled_diloco.tasks import shield
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.events import PushKey
@@ -26,7 +27,6 @@ from synchronizer_server.leader.staging import (
     wait_for_room,
 )
 from synchronizer_server.rpc.limits import time_limit
-from synchronizer_server.tasks import shield
 
 _BACKLOG_S: Final = 0.5
 """The longest that a push waits for its learner's earlier reports. The leader can read thousands of

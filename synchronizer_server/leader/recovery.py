@@ -23,13 +23,13 @@ from typing import Final, NamedTuple
 from decoupled_diloco.codecs import CHUNK_BYTES
 from decoupled_diloco.compat.wire import with_flags
 from decoupled_diloco.errors import DilocoError, Reason
-from decoupled_diloco.rpc.reachability import is_set_within
 from decoupled_diloco.rpc.wire import (
     INNER_STATE_CODEC,
     incarnation_from,
     inner_state_limit,
     malformed,
 )
+from decoupled_diloco.tasks import interrupted_by, is_set_within
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
 from synchronizer_server.core import effects as fx
@@ -37,7 +37,6 @@ from synchronizer_server.core import events as ev
 from synchronizer_server.leader.sites.routing import Sites
 from synchronizer_server.leader.term import LeaderTerm
 from synchronizer_server.leader.yielding import Yielder
-from synchronizer_server.tasks import interrupted_by
 
 logger = logging.getLogger(__name__)
 

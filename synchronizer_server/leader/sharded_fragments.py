@@ -20,6 +20,7 @@ from decoupled_diloco.fault_points import FaultPoint, reach
 from decoupled_diloco.layout import Layout
 from decoupled_diloco.rpc.wire import malformed, version_to
 from decoupled_diloco.storage.snapshots import SnapshotName
+from decoupled_diloco.tasks import shield
 from decoupled_diloco.telemetry.logs import ChangeLogger
 from decoupled_diloco.v1 import shard_pb2 as pb
 from decoupled_diloco.v1.synchronizer_pb2 import (
@@ -59,7 +60,6 @@ from synchronizer_server.shards.snapshots import SnapshotTransfer
 from synchronizer_server.store.base import RunDescription
 from synchronizer_server.store.cut import Cut
 from synchronizer_server.store.snapshot_ranges import SnapshotRanges
-from synchronizer_server.tasks import shield
 
 logger = logging.getLogger(__name__)
 

@@ -26,6 +26,7 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.settings import AUTOMATIC
 from decoupled_diloco.storage.records import DAMAGE
 from decoupled_diloco.storage.snapshots import DONATING, SnapshotName, line_of
+from decoupled_diloco.tasks import shield
 from decoupled_diloco.v1 import admin_pb2, types_pb2
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.values.versions import Incarnation
@@ -38,7 +39,6 @@ from synchronizer_server.leader.positions import DataPositions
 from synchronizer_server.leader.snapshot_uploads import SnapshotUploads
 from synchronizer_server.leader.term import LeaderTerm
 from synchronizer_server.store.base import Manifest
-from synchronizer_server.tasks import shield
 
 logger = logging.getLogger(__name__)
 

@@ -11,8 +11,8 @@ from functools import cached_property
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Layout
 from decoupled_diloco.rpc.claims import Claim
-from decoupled_diloco.rpc.reachability import is_set_within
 from decoupled_diloco.settings import RunSettings
+from decoupled_diloco.tasks import is_set_within
 from decoupled_diloco.telemetry.journal import Journal
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.values.versions import Incarnation

@@ -19,11 +19,11 @@ from redis import exceptions as redis_errors
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.rpc.channel import Address, parse_address
+from decoupled_diloco.tasks import cancel
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.membership.redis_address import RedisAddress, parse_redis_address
 from synchronizer_server.membership.redis_connections import Command, Connection, Connections
 from synchronizer_server.membership.redis_credentials import RedisFiles, watch_credentials
-from synchronizer_server.tasks import cancel
 
 logger = logging.getLogger(__name__)
 

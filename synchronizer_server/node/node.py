@@ -13,7 +13,6 @@ A synchronizer without peers leads one term, and opens its ports once that is se
 """
 
 import asyncio
-import contextlib
 import logging
 import math
 from collections.abc import Awaitable, Callable
@@ -24,6 +23,7 @@ from decoupled_diloco.fault_points import FaultPoint, reach
 from decoupled_diloco.rpc.channel import parse_address
 from decoupled_diloco.rpc.claims import Claim
 from decoupled_diloco.settings import RunSettings
+from decoupled_diloco.tasks import cancel, first_of, is_set_within, shield
 from decoupled_diloco.v1.replication_pb2 import ReplicaState
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.election import NO_RECORD, Role
@@ -41,7 +41,6 @@ from synchronizer_server.replication.replicas import Replicas
 from synchronizer_server.service.switchboard import Leading, Switchboard
 from synchronizer_server.settings import ServerSettings
 from synchronizer_server.store.cut import Cut
-from synchronizer_server.tasks import cancel, first_of, shield
 
 logger = logging.getLogger(__name__)
 
@@ -293,8 +292,7 @@ class Node:
         self.finished = engine.complete.is_set()
         if engine.failure is None and leads:
             engine.handle(ev.DrainStarted())
-            with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(engine.complete.wait(), self._settings.drain_s)
+            await is_set_within(engine.complete, self._settings.drain_s)
             await engine.positions.flush(self._settings.drain_s)
             await engine.curves.flush(self._settings.drain_s)
         self.ended_at = engine.core.state.committed

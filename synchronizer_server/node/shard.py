@@ -21,6 +21,7 @@ from decoupled_diloco.rpc.extra_connections import (
     ExtraConnections,
 )
 from decoupled_diloco.settings import RunSettings
+from decoupled_diloco.tasks import cancel
 from decoupled_diloco.v1 import shard_pb2, shard_pb2_grpc, synchronizer_pb2_grpc
 from synchronizer_server.node.ports import Ports
 from synchronizer_server.node.snapshot_folder import WAIT_S
@@ -31,7 +32,6 @@ from synchronizer_server.settings import ServerSettings
 from synchronizer_server.shards.ranges import Workers
 from synchronizer_server.shards.session import Shard
 from synchronizer_server.shards.store import ShardStore
-from synchronizer_server.tasks import cancel
 
 logger = logging.getLogger(__name__)
 

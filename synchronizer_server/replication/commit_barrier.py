@@ -7,7 +7,7 @@ from collections.abc import Callable
 from functools import partial
 
 from decoupled_diloco.errors import DilocoError, Reason
-from decoupled_diloco.rpc.reachability import is_set_within
+from decoupled_diloco.tasks import is_set_within
 from synchronizer_server.core import replication
 from synchronizer_server.core.replication import ReplicationCore
 from synchronizer_server.election.leadership import Election

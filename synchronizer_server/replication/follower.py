@@ -64,6 +64,7 @@ from decoupled_diloco.security.handshake import Examiner
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage.buffer_sets import BufferReceiver, BufferSet
 from decoupled_diloco.storage.curve_files import decode_curves
+from decoupled_diloco.tasks import first_of
 from decoupled_diloco.v1 import buffers_pb2
 from decoupled_diloco.v1 import replication_pb2 as pb
 from decoupled_diloco.v1 import replication_pb2_grpc as rpc
@@ -88,7 +89,6 @@ from synchronizer_server.store.curves import CurveWriter
 from synchronizer_server.store.disk import DiskStore
 from synchronizer_server.store.positions import Positions
 from synchronizer_server.store.run_layout import layout_from, with_settled_values
-from synchronizer_server.tasks import first_of
 
 logger = logging.getLogger(__name__)
 

@@ -9,6 +9,7 @@ from typing import Final, Protocol
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Layout
 from decoupled_diloco.settings import RunSettings
+from decoupled_diloco.tasks import first_of, shield
 from decoupled_diloco.telemetry.logs import ChangeLogger
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.runner import Runner
@@ -18,7 +19,6 @@ from synchronizer_server.shards.snapshots import finish_rescue
 from synchronizer_server.store.base import RunDescription
 from synchronizer_server.store.run_layout import with_settled_values
 from synchronizer_server.store.snapshots import DiskSnapshots
-from synchronizer_server.tasks import first_of, shield
 
 logger = logging.getLogger(__name__)
 

@@ -31,11 +31,11 @@ from decoupled_diloco.rpc.raw_chunks import deserializer, parse_raw, serialize
 from decoupled_diloco.rpc.wire import malformed
 from decoupled_diloco.security.accounts import require_own
 from decoupled_diloco.security.identity import Identity, TokenRegistry, identify, require_learner
+from decoupled_diloco.tasks import interrupted_by, shielded
 from synchronizer_server.rpc.access import DENY_ALL, OPERATORS, PUBLIC, RULES, Rule
 from synchronizer_server.rpc.answers import Context, refuse
 from synchronizer_server.rpc.limits import HELLO_S, PeerLimits, Throttle
 from synchronizer_server.rpc.refusals import Refusals
-from synchronizer_server.tasks import interrupted_by, shielded
 
 logger = logging.getLogger(__name__)
 

@@ -16,7 +16,6 @@ from decoupled_diloco.compat.wire import with_flags
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, reach
 from decoupled_diloco.rpc.raw_chunks import BulkMessage, raw_message, raw_messages
-from decoupled_diloco.rpc.reachability import is_set_within
 from decoupled_diloco.rpc.stripes import (
     MAX_CONNECTIONS,
     MIN_STRIPED_BYTES,
@@ -25,10 +24,10 @@ from decoupled_diloco.rpc.stripes import (
     pieces_of,
 )
 from decoupled_diloco.rpc.wire import malformed
+from decoupled_diloco.tasks import first_of, is_set_within
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1.shard_pb2 import ReadRequest
 from synchronizer_server.rpc.limits import HELLO_S, StreamLimits, time_limit
-from synchronizer_server.tasks import first_of
 
 MainRequest = pb.WatchRequest | pb.FetchRangeRequest | pb.RecoverHello | ReadRequest
 

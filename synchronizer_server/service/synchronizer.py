@@ -14,6 +14,7 @@ from decoupled_diloco.rpc.wire import (
     incarnation_from,
 )
 from decoupled_diloco.security.identity import check_site, relay_id
+from decoupled_diloco.tasks import cancel
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import synchronizer_pb2_grpc as rpc
 from synchronizer_server.fragments.staging import (
@@ -32,7 +33,6 @@ from synchronizer_server.rpc.limits import MAX_STRIPES
 from synchronizer_server.service.report import report
 from synchronizer_server.service.switchboard import Switchboard
 from synchronizer_server.shards.session import BEATS_PER_TIMEOUT
-from synchronizer_server.tasks import cancel
 
 logger = logging.getLogger(__name__)
 

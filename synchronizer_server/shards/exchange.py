@@ -23,8 +23,8 @@ from decoupled_diloco.outer.bands import Band, choose_workers
 from decoupled_diloco.outer.matrices import MatrixWork
 from decoupled_diloco.rpc.channel import CONNECT_TIMEOUT_S
 from decoupled_diloco.rpc.raw_chunks import raw_messages
-from decoupled_diloco.rpc.reachability import while_reachable
 from decoupled_diloco.rpc.wire import malformed
+from decoupled_diloco.tasks import while_reachable
 from decoupled_diloco.v1 import shard_pb2 as pb
 from synchronizer_server.shards.ranges import Workers
 

@@ -29,6 +29,7 @@ from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.security.handshake import Examiner
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage.range_files import RangeFile, encode_checkpoint
+from decoupled_diloco.tasks import cancel
 from decoupled_diloco.v1 import shard_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
 from decoupled_diloco.v1.admin_pb2 import ShardStatus
@@ -55,7 +56,6 @@ from synchronizer_server.shards.transfer import (
 )
 from synchronizer_server.store.base import RunDescription
 from synchronizer_server.store.range_log import MAX_UNSYNCED_ROUNDS
-from synchronizer_server.tasks import cancel
 
 RETRY_S: Final = 0.25
 """Seconds between two attempts to connect."""

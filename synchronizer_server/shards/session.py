@@ -25,7 +25,6 @@ from decoupled_diloco.rpc.extra_connections import (
     ExtraConnections,
 )
 from decoupled_diloco.rpc.raw_chunks import with_raw_chunks
-from decoupled_diloco.rpc.reachability import is_set_within
 from decoupled_diloco.rpc.stripes import (
     MIN_STRIPED_BYTES,
     STANDBY,
@@ -33,6 +32,7 @@ from decoupled_diloco.rpc.stripes import (
 from decoupled_diloco.rpc.wire import check_count, held_from, malformed, version_from, version_to
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage.records import DAMAGE
+from decoupled_diloco.tasks import is_set_within
 from decoupled_diloco.v1 import shard_pb2 as pb
 from decoupled_diloco.v1 import shard_pb2_grpc, types_pb2
 from decoupled_diloco.v1.synchronizer_pb2 import RangeRequest

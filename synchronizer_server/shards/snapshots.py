@@ -15,6 +15,7 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Range
 from decoupled_diloco.rpc.wire import version_to
 from decoupled_diloco.storage.snapshots import SnapshotName
+from decoupled_diloco.tasks import cancel
 from decoupled_diloco.v1 import shard_pb2 as pb
 from decoupled_diloco.values.versions import Version
 from synchronizer_server.core.records import RoundRecord
@@ -24,7 +25,6 @@ from synchronizer_server.shards.group import LOST, Group
 from synchronizer_server.shards.links import ShardLink, checked
 from synchronizer_server.store.snapshot_ranges import SnapshotRanges
 from synchronizer_server.store.snapshots import DiskSnapshots
-from synchronizer_server.tasks import cancel
 
 logger = logging.getLogger(__name__)
 

@@ -24,6 +24,7 @@ from decoupled_diloco.files import fsync_path
 from decoupled_diloco.layout import AUTO
 from decoupled_diloco.recipes import CLASSIC
 from decoupled_diloco.spool import Spool
+from decoupled_diloco.tasks import shield
 from decoupled_diloco.telemetry.metrics import version
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1.tape_pb2 import TapeFrame, TapeInput
@@ -37,7 +38,6 @@ from synchronizer_server.runner import Runner
 from synchronizer_server.tape.frames import PREAMBLE, SUFFIX, Framer
 from synchronizer_server.tape.inputs import Start, effects_to_json, input_to_json
 from synchronizer_server.tape.recorder import Recorder, settings_json, term_record
-from synchronizer_server.tasks import shield
 
 logger = logging.getLogger(__name__)
 

@@ -2,7 +2,7 @@
 
 import asyncio
 
-from decoupled_diloco.rpc.reachability import is_set_within
+from decoupled_diloco.tasks import is_set_within
 from tests.simulation.harness.loop import Process, ProcessLoop, Scheduler
 
 

@@ -28,8 +28,8 @@ from typing import Final, Self
 import psutil
 
 from decoupled_diloco.rpc.channel import Address, parse_address
-from decoupled_diloco.rpc.reachability import is_set_within
 from decoupled_diloco.security.accounts import is_own
+from decoupled_diloco.tasks import cancel, is_set_within
 
 _HOST: Final = "127.0.0.1"
 _RESET: Final = struct.pack("ii", 1, 0)
@@ -243,8 +243,7 @@ class ProxiedLink:
 
     async def close(self) -> None:
         """Breaks every connection and stops listening."""
-        self._serving.cancel()
-        await asyncio.gather(self._serving, return_exceptions=True)
+        await cancel(self._serving)
         self._break_all()
         await asyncio.gather(*self.connections, return_exceptions=True)
         self._listener.close()

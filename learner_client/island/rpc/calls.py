@@ -29,6 +29,7 @@ from decoupled_diloco import machine
 from decoupled_diloco.codecs import Payload
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.event_loop import loop_factory
+from decoupled_diloco.tasks import cancel
 from decoupled_diloco.threads import Thread, thread_pool
 from learner_client.island.rpc.commands import Commands, Handler, Request
 from learner_client.island.rpc.frames import (
@@ -43,7 +44,6 @@ from learner_client.island.rpc.frames import (
 )
 from learner_client.island.rpc.ranks import Ranks
 from learner_client.island.rpc.star import ROOT_RANK
-from learner_client.transport.tasks import cancel
 
 _LOG = logging.getLogger(__name__)
 

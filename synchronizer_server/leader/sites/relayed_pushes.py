@@ -12,9 +12,9 @@ from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.channel import MAX_MESSAGE_BYTES
-from decoupled_diloco.rpc.reachability import is_set_within
 from decoupled_diloco.rpc.wire import malformed
 from decoupled_diloco.security.identity import relay_id
+from decoupled_diloco.tasks import first_of, is_set_within, shield
 from decoupled_diloco.v1 import shard_pb2, types_pb2
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1.shard_pb2 import AddRange
@@ -30,7 +30,6 @@ from synchronizer_server.leader.sites.routing import Batch, RelayedPush, Site
 from synchronizer_server.leader.staging import hold, ranges_at_hub, stage_ranges
 from synchronizer_server.merge.accumulate import Summands
 from synchronizer_server.shards.links import RangedPush
-from synchronizer_server.tasks import first_of, shield
 
 logger = logging.getLogger(__name__)
 

@@ -9,10 +9,10 @@ import pytest
 import torch
 
 from benchmarks.harness.polling import until
+from decoupled_diloco.tasks import cancel
 from learner_client import DilocoError, Learner, Reason, wait_for_settings
 from learner_client.core.connection import Event
 from learner_client.state.connection import SharedConnection
-from learner_client.transport.tasks import cancel
 from tests.support.learner.learner_kit import NAME, local_vector, make_model, train
 from tests.support.learner.served_synchronizer import served
 

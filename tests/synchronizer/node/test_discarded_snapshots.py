@@ -15,6 +15,7 @@ from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.security.credentials import PLAINTEXT
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage.snapshots import SnapshotName
+from decoupled_diloco.tasks import cancel
 from decoupled_diloco.values.urls import Url
 from diloco_fleet.local.restore import list_snapshots
 from learner_client import load_published
@@ -28,7 +29,6 @@ from synchronizer_server.store.base import Manifest
 from synchronizer_server.store.identity import StoreIdentity
 from synchronizer_server.store.remote_snapshots import RemoteSnapshots
 from synchronizer_server.store.snapshots import STAGING, DiskSnapshots
-from synchronizer_server.tasks import cancel
 from tests.support.learner.published_kit import StoredRun, tied_model
 from tests.support.synchronizer.shard_kit import running, scripted
 from tests.support.synchronizer.store_scenario import RUN

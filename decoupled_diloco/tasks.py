@@ -1,10 +1,58 @@
-"""Runs coroutines side by side."""
+"""Runs coroutines side by side, and bounds or interrupts the wait for them."""
 
 import asyncio
-from collections.abc import Awaitable, Coroutine, Iterator
-from contextlib import contextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
+from contextlib import asynccontextmanager, contextmanager, suppress
 from functools import partial
 from typing import Any, cast
+
+from decoupled_diloco.errors import DilocoError
+
+
+async def cancel(*tasks: asyncio.Future[Any]) -> None:
+    """Cancels tasks, waits for them to end and discards their exceptions."""
+    for task in tasks:
+        task.cancel()
+    await asyncio.gather(*tasks, return_exceptions=True)
+
+
+async def is_set_within(event: asyncio.Event, limit_s: float | None) -> bool:
+    """Waits for an event, and returns False if ``limit_s`` seconds pass first."""
+    with suppress(TimeoutError):
+        async with asyncio.timeout(limit_s):
+            return await event.wait()
+    return False
+
+
+async def ends_within(task: asyncio.Future[Any], timeout_s: float) -> bool:
+    """Waits for a task, and returns whether it has ended. A timeout does not cancel it."""
+    done, _ = await asyncio.wait([task], timeout=timeout_s)
+    return bool(done)
+
+
+async def guarded[T](work: Awaitable[T], guard: Coroutine[Any, Any, None]) -> T:
+    """Returns the result of ``work``, unless an endless ``guard`` beside it raises first."""
+    working = asyncio.ensure_future(work)
+    guarding = asyncio.create_task(guard)
+    try:
+        await asyncio.wait((working, guarding), return_when=asyncio.FIRST_COMPLETED)
+        if not working.done():
+            guarding.result()
+        return working.result()
+    finally:
+        await cancel(working, guarding)
+
+
+async def together(*streams: Coroutine[Any, Any, None]) -> None:
+    """Runs coroutines concurrently. The first failure cancels the others and is raised."""
+    tasks = [asyncio.get_running_loop().create_task(stream) for stream in streams]
+    try:
+        done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_EXCEPTION)
+    finally:
+        await cancel(*tasks)
+    for task in tasks:
+        if task in done:
+            task.result()
 
 
 async def first_of(*works: Awaitable[object]) -> None:
@@ -16,6 +64,42 @@ async def first_of(*works: Awaitable[object]) -> None:
         await cancel(*tasks)
     for task in done:
         task.result()
+
+
+@asynccontextmanager
+async def while_reachable(
+    check: Callable[[], Awaitable[None]], interval_s: float
+) -> AsyncIterator[None]:
+    """Repeats a check beside the block, and interrupts the block with its first DilocoError.
+
+    This is for a wait that may rightly take any time, on a connection that carries tensors. Pings
+    there are allowed a minute, and a proxy hides a broken link from TCP.
+
+    Args:
+        check: raises DilocoError if the peer does not answer.
+        interval_s: the pause before each check, seconds.
+    """
+    failure: DilocoError | None = None
+
+    async def watch(deadline: asyncio.Timeout) -> None:
+        nonlocal failure
+        try:
+            while True:
+                await asyncio.sleep(interval_s)
+                await check()
+        except DilocoError as error:
+            failure = error
+            deadline.reschedule(0)
+
+    try:
+        async with asyncio.timeout(None) as deadline:
+            watcher = asyncio.create_task(watch(deadline))
+            try:
+                yield
+            finally:
+                watcher.cancel()
+    except TimeoutError as error:
+        raise failure or error from None
 
 
 @contextmanager
@@ -107,10 +191,3 @@ async def shielded[T](work: Coroutine[Any, Any, T]) -> T:
 def _wake(waiter: asyncio.Future[None], _: object) -> None:
     if not waiter.cancelled():
         waiter.set_result(None)
-
-
-async def cancel(*tasks: asyncio.Future[Any]) -> None:
-    """Cancels tasks, and waits until they have ended."""
-    for task in tasks:
-        task.cancel()
-    await asyncio.gather(*tasks, return_exceptions=True)

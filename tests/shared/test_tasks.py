@@ -5,7 +5,7 @@ import gc
 
 import pytest
 
-from synchronizer_server.tasks import cancel, interrupted_by, shield, shielded
+from decoupled_diloco.tasks import cancel, interrupted_by, shield, shielded
 
 pytestmark = pytest.mark.asyncio
 
