@@ -9,14 +9,14 @@ from typing import Any
 import click
 
 from decoupled_diloco import fault_points
-from decoupled_diloco.config.fields import settings_of
-from decoupled_diloco.config.flags import CONTEXT_SETTINGS
+from decoupled_diloco.config.flags import CONTEXT_SETTINGS, config_option
 from decoupled_diloco.config.loading import (
-    ENV_PREFIX,
     Loaded,
     cli_errors,
     click_options,
     load_settings,
+    variable_of,
+    variables_for,
 )
 from decoupled_diloco.errors import DilocoError
 from decoupled_diloco.rpc.channel import tune_allocator
@@ -34,13 +34,8 @@ def cli() -> None:
     """Run the shipped trainer or evaluator of Decoupled DiLoCo."""
 
 
-_config_option = click.option(
-    "--config", "config_file", type=click.Path(path_type=Path), help="TOML file with settings."
-)
-
-
 @cli.command("train")
-@_config_option
+@config_option
 @click_options(LearnerSettings)
 def train_command(config_file: Path | None, **flags: object) -> int:
     """Train one learner until the run is complete.
@@ -71,7 +66,7 @@ def train_command(config_file: Path | None, **flags: object) -> int:
 
 
 @cli.command("evaluate")
-@_config_option
+@config_option
 @click_options(EvaluatorSettings)
 def evaluate_command(config_file: Path | None, **flags: object) -> int:
     """Evaluate a run's shared model as it trains, and export it at the end.
@@ -108,13 +103,10 @@ def _load[T](
 ) -> Loaded[T]:
     """Loads a section's settings. ``command`` names the setting that runs a user's program."""
     environ = dict(os.environ)
-    if flags.get(command) or environ.get(ENV_PREFIX + command.upper(), "").strip():
-        # That program may define further DILOCO_* variables.
-        known = {ENV_PREFIX + setting.name.upper() for setting in settings_of(cls)}
-        environ = {name: value for name, value in environ.items() if name in known}
-    others = {name: other for name, other in SECTIONS.items() if name != section}
+    if flags.get(command) or environ.get(variable_of(command), "").strip():
+        environ = variables_for(cls, environ)
     return load_settings(
-        cls, flags=flags, environ=environ, file=file, section=section, others=others
+        cls, flags=flags, environ=environ, file=file, section=section, others=SECTIONS
     )
 
 

@@ -16,7 +16,12 @@ import click
 
 from decoupled_diloco import fault_points
 from decoupled_diloco.config.fields import Group
-from decoupled_diloco.config.flags import CONTEXT_SETTINGS, GroupedCommand, GroupedOption
+from decoupled_diloco.config.flags import (
+    CONTEXT_SETTINGS,
+    GroupedCommand,
+    GroupedOption,
+    config_option,
+)
 from decoupled_diloco.config.loading import Loaded, cli_errors, click_options, load_settings
 from decoupled_diloco.config.text_files import read_text
 from decoupled_diloco.errors import EXIT_OK, DilocoError, Reason, UsageError
@@ -41,10 +46,6 @@ _MAIN_OPTIONS: Final = (
     "total_tokens", "recipe", "http_address",
 )  # fmt: skip
 
-_config_option = click.option(
-    "--config", "config_file", type=click.Path(path_type=Path), help="TOML file with settings."
-)
-
 
 @click.group(context_settings=CONTEXT_SETTINGS)
 def cli() -> None:
@@ -52,7 +53,7 @@ def cli() -> None:
 
 
 @cli.command(cls=GroupedCommand, main_options=_MAIN_OPTIONS)
-@_config_option
+@config_option
 @click.option(
     "--trainer-json-file",
     cls=GroupedOption,
@@ -113,7 +114,7 @@ def _serve(settings: ServerSettings, flags: dict[str, object], config_file: Path
 
 
 @cli.command()
-@_config_option
+@config_option
 @click.option(
     "--advertise",
     help="host:port that learners connect to [default: as in the synchronizer's --shard-addresses]",
@@ -218,14 +219,13 @@ def _load[T](
     file: Path | None,
     defaults: Mapping[str, object] | None = None,
 ) -> Loaded[T]:
-    others = {name: other for name, other in SECTIONS.items() if name != section}
     return load_settings(
         cls,
         flags=flags,
         environ=os.environ,
         file=file,
         section=section,
-        others=others,
+        others=SECTIONS,
         defaults=defaults or {},
     )
 

@@ -3,6 +3,7 @@
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
+from pathlib import Path
 from typing import Any, Final
 
 import click
@@ -15,6 +16,10 @@ CONTEXT_SETTINGS: Final[dict[str, Any]] = {
     "show_default": True,
 }
 """For the group of every program."""
+
+config_option: Final = click.option(
+    "--config", "config_file", type=click.Path(path_type=Path), help="TOML file with settings."
+)
 
 _MAIN: Final = "Main options"
 _SHOWS_ALL: Final = "diloco.help_all"

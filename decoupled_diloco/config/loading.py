@@ -110,7 +110,7 @@ def load_settings[T](
         environ: the environment, usually ``os.environ``.
         file: TOML file, or None.
         section: table of the file that holds these settings.
-        others: the file's other sections with their dataclasses, whose keys are checked too.
+        others: the file's sections with their dataclasses, whose keys are checked too.
         prefix: prefix of the environment variables.
         defaults: values by name that replace the defaults of ``cls``.
 
@@ -233,6 +233,16 @@ def given_variables(environ: Mapping[str, str], prefix: str = ENV_PREFIX) -> dic
         and not _SERVICE_LINK.fullmatch(name)
         and not (name.endswith("_PORT") and _SERVICE_URL.fullmatch(text))
     }
+
+
+def variable_of(name: str) -> str:
+    """Returns the variable of a setting, such as ``DILOCO_QUORUM``."""
+    return ENV_PREFIX + name.upper()
+
+
+def variables_for(cls: type[Any], environ: Mapping[str, str]) -> dict[str, str]:
+    """Returns only the variables of a class's settings, since a script may define further ones."""
+    return {x: environ[x] for x in map(variable_of, _names_of(cls)) if x in environ}
 
 
 def check_environ(
@@ -375,5 +385,5 @@ def _fail(reason: Reason, message: str, exit_code: int = 0) -> NoReturn:
 
 def as_written(name: str, origin: Origin, section: str) -> str:
     """Returns a setting's name as the user wrote it."""
-    spellings = {"flag": "--" + name.replace("_", "-"), "env": ENV_PREFIX + name.upper()}
+    spellings = {"flag": "--" + name.replace("_", "-"), "env": variable_of(name)}
     return spellings.get(origin, f"[{section}] {name}")

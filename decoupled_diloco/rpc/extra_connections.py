@@ -9,7 +9,7 @@ import math
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import Final, NamedTuple
+from typing import Final
 
 from decoupled_diloco.compat import watch
 from decoupled_diloco.errors import DilocoError
@@ -17,6 +17,7 @@ from decoupled_diloco.rpc.channel import ChannelOpener, open_channel
 from decoupled_diloco.rpc.rotating import RotatingConnection
 from decoupled_diloco.rpc.stripes import (
     MAX_CONNECTIONS,
+    MAX_STRIPES,
     MIN_STRIPED_BYTES,
     Collector,
     new_transfer_id,
@@ -43,17 +44,6 @@ def connections_for(round_trip_s: float) -> int:
     if round_trip_s < LONG_ROUND_TRIP_S:
         return 1
     return min(math.ceil(round_trip_s / _ROUND_TRIP_PER_CONNECTION_S), MAX_CONNECTIONS)
-
-
-class Striping(NamedTuple):
-    """The largest number of stripes that one transfer may have."""
-
-    most: int = MAX_CONNECTIONS - 1
-
-
-UNSTRIPED: Final = Striping(0)
-DIRECT: Final = Striping()
-"""For a push or an update that the server itself holds."""
 
 
 @dataclass(slots=True, eq=False)
@@ -138,17 +128,16 @@ class ExtraConnections:
         others._owns_control = False
         return others
 
-    async def choose(self, num_bytes: int, striping: Striping = DIRECT) -> list[ExtraConnection]:
+    async def choose(self, num_bytes: int, max_stripes: int = MAX_STRIPES) -> list[ExtraConnection]:
         """Returns the extra connections for a payload, including the resting ones.
 
         The first large payload waits for up to three round trips, which measure the link.
 
         Args:
             num_bytes: size of the payload.
-            striping: limits the number of connections. Transfers that get only some of the
-                connections take turns.
+            max_stripes: the most to return. Transfers that get only some of them take turns.
         """
-        if num_bytes < MIN_STRIPED_BYTES or self._wanted == 1 or not striping.most:
+        if num_bytes < MIN_STRIPED_BYTES or self._wanted == 1 or not max_stripes:
             return []
         if not self._number:
             try:
@@ -160,9 +149,9 @@ class ExtraConnections:
         while len(self._opened) < self._number - 1:
             self._opened.append(ExtraConnection(self._connect()))
         extras = self._opened[: self._number - 1]
-        if len(extras) <= striping.most:
+        if len(extras) <= max_stripes:
             return extras
-        return [extras[next(self._turns) % len(extras)] for _ in range(striping.most)]
+        return [extras[next(self._turns) % len(extras)] for _ in range(max_stripes)]
 
     async def aclose(self) -> None:
         """Closes the extra connections."""

@@ -25,6 +25,8 @@ from decoupled_diloco.v1 import types_pb2
 MAX_CONNECTIONS: Final = 8
 """The most connections that carry one payload, including the main stream's."""
 
+MAX_STRIPES: Final = MAX_CONNECTIONS - 1
+
 SEND_BUFFER_BYTES: Final = 4 * 1024 * 1024
 """Linux's default limit of the bytes that one connection has in flight."""
 
@@ -76,7 +78,7 @@ class Dealer:
     """The sending end of a transfer's stripes, of which ``num_expected`` are being opened."""
 
     def __init__(self, num_expected: int) -> None:
-        self._num_expected = min(num_expected, MAX_CONNECTIONS - 1)
+        self._num_expected = min(num_expected, MAX_STRIPES)
         self._queues: dict[int, asyncio.Queue[_Piece | None]] = {}
         self._complete = asyncio.Event()
 
@@ -110,7 +112,7 @@ class Dealer:
             await is_set_within(self._complete, _CONNECT_S)
             self._num_expected = 0
         # The newest, because an older one may be a broken stream that they replace.
-        return list(self._queues)[1 - MAX_CONNECTIONS :]
+        return list(self._queues)[-MAX_STRIPES:]
 
     async def give(self, number: int, piece: _Piece) -> None:
         """Passes a chunk to a stripe. If the stripe is gone, the receiver misses the chunk."""

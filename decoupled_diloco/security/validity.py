@@ -62,33 +62,19 @@ class Validity(NamedTuple):
         )
 
 
-class ValidityMetrics:
-    """The metrics of the certificates of a process.
+def validity_metrics(prefix: str) -> tuple[MetricSpec, MetricSpec]:
+    """Declares the metrics of the end and of the start of the certificates of a process."""
+    expiry = "Expiry of a certificate in Unix time: own, or the authority that expires first."
+    start = "Start of a certificate's validity in Unix time."
+    return (
+        gauge(f"{prefix}certificate_expiry_timestamp_seconds", expiry, "certificate"),
+        gauge(f"{prefix}certificate_not_before_timestamp_seconds", start, "certificate"),
+    )
 
-    Attributes:
-        expiry: end of a certificate's validity.
-        not_before: start of its validity.
-    """
 
-    def __init__(self, prefix: str) -> None:
-        self.expiry = gauge(
-            f"{prefix}certificate_expiry_timestamp_seconds",
-            "Expiry of a certificate in Unix time: own, or the authority that expires first.",
-            "certificate",
-        )
-        self.not_before = gauge(
-            f"{prefix}certificate_not_before_timestamp_seconds",
-            "Start of a certificate's validity in Unix time.",
-            "certificate",
-        )
-
-    @property
-    def specs(self) -> tuple[MetricSpec, ...]:
-        """Both metrics, for a metric table."""
-        return self.expiry, self.not_before
-
-    def put(self, sheet: Sheet, validities: Mapping[Subject, Validity]) -> None:
-        """Puts the values on a sheet that has these metrics."""
-        for subject, validity in validities.items():
-            sheet.put(self.expiry.name, validity.not_after.timestamp(), certificate=subject)
-            sheet.put(self.not_before.name, validity.not_before.timestamp(), certificate=subject)
+def put_validities(sheet: Sheet, prefix: str, validities: Mapping[Subject, Validity]) -> None:
+    """Puts the values on a sheet that has the `validity_metrics` with this prefix."""
+    expiry, not_before = validity_metrics(prefix)
+    for subject, validity in validities.items():
+        sheet.put(expiry.name, validity.not_after.timestamp(), certificate=subject)
+        sheet.put(not_before.name, validity.not_before.timestamp(), certificate=subject)

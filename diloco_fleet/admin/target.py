@@ -23,7 +23,7 @@ from decoupled_diloco import presence
 from decoupled_diloco.config import spellings
 from decoupled_diloco.config.fields import settings_of
 from decoupled_diloco.config.flags import ADDRESSES
-from decoupled_diloco.config.loading import ENV_PREFIX, click_options, load_settings
+from decoupled_diloco.config.loading import click_options, load_settings, variables_for
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.security.authority import OPERATOR_ADDRESS, tls_settings
 from decoupled_diloco.security.credentials import PLAINTEXT, Security
@@ -251,8 +251,7 @@ def security_of(flags: Mapping[str, Any], *, is_run_dir: bool) -> Security:
                 "within this machine; give --address",
             )
         return PLAINTEXT
-    variables = {ENV_PREFIX + name.upper() for name in _SECURITY_NAMES}
-    environ = {key: value for key, value in os.environ.items() if key in variables}
+    environ = variables_for(SecuritySettings, os.environ)
     return load_settings(SecuritySettings, flags=flags, environ=environ).value.security()
 
 

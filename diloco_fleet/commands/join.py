@@ -20,8 +20,7 @@ from typing import Any, Final, NoReturn
 
 import click
 
-from decoupled_diloco.config.fields import settings_of
-from decoupled_diloco.config.loading import ENV_PREFIX, click_options, load_settings
+from decoupled_diloco.config.loading import ENV_PREFIX, click_options, load_settings, variables_for
 from decoupled_diloco.errors import EXIT_OK, EXIT_RETRY, EXIT_TERMINATED, Reason, UsageError
 from decoupled_diloco.files import make_private_folder, storage_errors
 from decoupled_diloco.processes import describe_exit
@@ -74,8 +73,7 @@ def command(code: str | None, command: tuple[str, ...], **flags: object) -> int:
         _hide(given)
     folder = Path("joined", f"{parsed.run_id}-{parsed.fingerprint.hex()[:8]}")
     flags = {**flags, "join_code": given, "command": shlex.join(command)}
-    names = {ENV_PREFIX + setting.name.upper() for setting in settings_of(LearnerSettings)}
-    environ = {name: value for name, value in os.environ.items() if name in names}
+    environ = variables_for(LearnerSettings, os.environ)
     settings = load_settings(
         LearnerSettings, flags=flags, environ=environ, defaults={"run_dir": folder}
     ).value

@@ -32,6 +32,7 @@ from decoupled_diloco.config.loading import (
     given_variables,
     load_settings,
     read_section,
+    variable_of,
 )
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.fault_points import VARIABLE as FAULTS
@@ -383,7 +384,7 @@ class _Sources:
 
     def overrides_files(self, name: str) -> bool:
         """Whether a flag or a variable gives a setting."""
-        return self.flags.get(name) not in (None, ()) or ENV_PREFIX + name.upper() in self.environ
+        return self.flags.get(name) not in (None, ()) or variable_of(name) in self.environ
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -552,7 +553,7 @@ def stored_fleet(file: Path) -> FleetSettings:
 
 def foreign_variables(environ: Mapping[str, str]) -> list[str]:
     """Returns the names of the ``DILOCO_`` variables that are not settings of a local fleet."""
-    known = {ENV_PREFIX + x.name.upper() for cls in SECTIONS.values() for x in settings_of(cls)}
+    known = {variable_of(x.name) for cls in SECTIONS.values() for x in settings_of(cls)}
     return sorted(x for x in environ.keys() - known - {FAULTS} if x.startswith(ENV_PREFIX))
 
 
@@ -586,7 +587,7 @@ def _refuse_trainer_settings(fleet: Loaded[FleetSettings], sources: _Sources) ->
     for name in (x.name for x in settings_of(TrainSettings) if x.name not in of_run):
         if sources.flags.get(name) is not None:
             given.append(as_written(name, "flag", "trainer"))
-        elif ENV_PREFIX + name.upper() in sources.environ:
+        elif variable_of(name) in sources.environ:
             given.append(as_written(name, "env", "trainer"))
     defaults = FleetSettings()
     for name in TRAINER_ONLY:
@@ -704,7 +705,7 @@ def _load(
         environ=sources.environ,
         file=sources.file,
         section=section,
-        others={name: other for name, other in SECTIONS.items() if name != section},
+        others=SECTIONS,
         defaults=kept,
     )
     origins: dict[str, Origin] = {

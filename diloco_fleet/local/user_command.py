@@ -11,10 +11,11 @@ from pathlib import Path
 from typing import Final
 
 from decoupled_diloco import presence
-from decoupled_diloco.config.loading import ENV_PREFIX
+from decoupled_diloco.config.loading import ENV_PREFIX, variable_of
 from decoupled_diloco.config.names import NAMES
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.rpc.channel import parse_address
+from decoupled_diloco.security.authority import TLS_FILES
 from diloco_fleet.local.settings import FleetSettings, foreign_variables
 from diloco_fleet.run_files import RunFiles
 from learner_client.config.settings import split_command
@@ -36,15 +37,12 @@ _DEEPSPEED_SWITCHES: Final = (
 """The options of the ``deepspeed`` launcher that take no value."""
 
 _NOT_INHERITED: Final = frozenset(
-    ENV_PREFIX + name
-    for name in (
-        *("ADDRESS", "LEARNER_ID", "JOURNAL", "SLOW"),
-        *("TLS_CERT", "TLS_KEY", "TLS_CA", "TOKEN_FILE", "INSECURE"),
-    )
+    variable_of(name)
+    for name in ("address", "learner_id", "journal", "slow", *TLS_FILES, "token_file", "insecure")
 )
 """Variables that the fleet sets itself, and TLS variables: a local fleet uses plaintext."""
 
-_OF_LEARNERS: Final = frozenset(ENV_PREFIX + name.upper() for name in NAMES["learner"])
+_OF_LEARNERS: Final = frozenset(variable_of(name) for name in NAMES["learner"])
 
 
 def rank_variables(environ: Mapping[str, str]) -> dict[str, str]:

@@ -6,7 +6,7 @@ from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from decoupled_diloco.config.fields import choice, same_as, setting, settings_of
-from decoupled_diloco.config.loading import ENV_PREFIX, load_settings
+from decoupled_diloco.config.loading import ENV_PREFIX, load_settings, variable_of, variables_for
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.security.settings import SecuritySettings
 from decoupled_diloco.settings import RunSettings
@@ -57,7 +57,7 @@ class ScriptSettings(ClientSettings):
             raise UsageError(
                 Reason.CONFIG_CONFLICT,
                 f"the learner has no {name}; start the script with `diloco run -- python "
-                f"SCRIPT`, set {ENV_PREFIX}{name.upper()}, or pass {name}=...; to train alone, "
+                f"SCRIPT`, set {variable_of(name)}, or pass {name}=...; to train alone, "
                 'pass mode="local"',
             )
         return value
@@ -78,7 +78,7 @@ def choose_mode(arguments: Mapping[str, Any]) -> str:
         or arguments.get("settings") is not None  # They are refused without mode="local".
         or isinstance(environ, ClientSettings)
         or f"{ENV_PREFIX}ADDRESS" in environ  # An empty one comes from an unset shell variable.
-        or any(environ.get(ENV_PREFIX + name.upper()) for name in _FLEET_SETTINGS)
+        or any(environ.get(variable_of(name)) for name in _FLEET_SETTINGS)
     )
     return "fleet" if is_in_fleet else "local"
 
@@ -116,7 +116,6 @@ def read_environment(environ: Mapping[str, str], **arguments: object) -> ScriptS
     Raises:
         UsageError: ``CONFIG_INVALID``, naming the variable.
     """
-    names = (ENV_PREFIX + field.name.upper() for field in settings_of(ScriptSettings))
-    given = {name: environ[name] for name in names if name in environ}
-    given |= {ENV_PREFIX + k.upper(): str(x) for k, x in arguments.items() if x is not None}
+    given = variables_for(ScriptSettings, environ)
+    given |= {variable_of(k): str(x) for k, x in arguments.items() if x is not None}
     return load_settings(ScriptSettings, flags={}, environ=given).value

@@ -13,7 +13,7 @@ from pathlib import Path, PurePath
 from typing import Any
 
 from decoupled_diloco.config.fields import setting
-from decoupled_diloco.config.loading import ENV_PREFIX, load_settings
+from decoupled_diloco.config.loading import ENV_PREFIX, load_settings, variables_for
 
 _LOG = logging.getLogger(__name__)
 
@@ -57,7 +57,7 @@ def splits_data() -> bool:
     Raises:
         UsageError: ``CONFIG_INVALID`` if the value is not a boolean.
     """
-    given = {name: x for name, x in os.environ.items() if name == f"{ENV_PREFIX}SPLIT_DATA"}
+    given = variables_for(_Settings, os.environ)
     return load_settings(_Settings, flags={}, environ=given).value.split_data
 
 

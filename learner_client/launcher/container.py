@@ -23,7 +23,7 @@ from pathlib import Path
 from typing import Final
 
 from decoupled_diloco.config.fields import settings_of
-from decoupled_diloco.config.loading import ENV_PREFIX
+from decoupled_diloco.config.loading import ENV_PREFIX, variable_of
 from decoupled_diloco.errors import (
     EXIT_OK,
     EXIT_TOLD_TO_LEAVE,
@@ -240,7 +240,7 @@ def _variables(settings: LearnerSettings, given: frozenset[str]) -> dict[str, st
     if folder := settings.find_default_checkpoints(variables):
         variables[f"{ENV_PREFIX}CHECKPOINTS"] = str(folder)
     for name in _CONSUMED:
-        variables.pop(ENV_PREFIX + name.upper(), None)
+        variables.pop(variable_of(name), None)
     return variables | command_variables(
         os.environ,
         journal=_journal_of(settings),

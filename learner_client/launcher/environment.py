@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
-from decoupled_diloco.config.loading import ENV_PREFIX
+from decoupled_diloco.config.loading import variable_of
 from decoupled_diloco.errors import Reason, UsageError
 from learner_client.config.settings import split_command
 
@@ -22,7 +22,7 @@ _TORCHRUN_TIMEOUT: Final = "TORCH_ELASTIC_SHUTDOWN_TIMEOUT"
 def setting_variables(values: Mapping[str, object]) -> dict[str, str]:
     """Returns the ``DILOCO_*`` variables of settings, which are given by name."""
     return {
-        ENV_PREFIX + name.upper(): ",".join(value) if isinstance(value, tuple) else str(value)
+        variable_of(name): ",".join(value) if isinstance(value, tuple) else str(value)
         for name, value in values.items()
     }
 

@@ -32,7 +32,7 @@ from decoupled_diloco.rpc.channel import (
 )
 from decoupled_diloco.security.accounts import is_own
 from decoupled_diloco.security.credentials import PLAINTEXT, Security
-from decoupled_diloco.security.validity import ValidityMetrics
+from decoupled_diloco.security.validity import put_validities, validity_metrics
 from decoupled_diloco.telemetry.metrics import BUILD_INFO, MetricSpec, Sheet, counter, gauge
 from decoupled_diloco.threads import Thread
 from learner_client.core.connection import State
@@ -49,11 +49,11 @@ _SILENT_S: Final = 5.0
 _REQUEST_S: Final = 10.0
 """After this many seconds, a request may be evicted to make room for another."""
 
-_CERTIFICATES: Final = ValidityMetrics("diloco_learner_")
+_PREFIX: Final = "diloco_learner_"
 
 TABLE: Final[tuple[MetricSpec, ...]] = (
     BUILD_INFO,
-    *_CERTIFICATES.specs,
+    *validity_metrics(_PREFIX),
     gauge("diloco_learner_state", "1 for the current state, 0 for the others.", "state"),
     gauge("diloco_learner_online", "1 while the synchronizer is reachable."),
     counter("diloco_learner_offline_seconds_total", "Time spent without a synchronizer."),
@@ -115,7 +115,7 @@ class LearnerCollector(Collector):
         """Returns the current values of all metrics."""
         sheet = self._sheet()
         sheet.build_info("learner")
-        _CERTIFICATES.put(sheet, self.security.look())
+        put_validities(sheet, _PREFIX, self.security.look())
         exchange = self.exchange
         meter = self.meter
         status = status_of(exchange, "")

@@ -14,10 +14,6 @@ from decoupled_diloco.codecs import Payload, get_codec, payload_digest
 from decoupled_diloco.kernels import Floats, Sum, Vector
 from decoupled_diloco.layout import MAX_SHARDS, Fragment, Range
 from decoupled_diloco.layout.ranges import cut_fragment
-from decoupled_diloco.rpc.extra_connections import (
-    UNSTRIPED,
-    Striping,
-)
 from decoupled_diloco.rpc.wire import malformed
 from decoupled_diloco.v1 import synchronizer_pb2, types_pb2
 from learner_client.sync.striped_push import StripedPush
@@ -167,12 +163,12 @@ async def send(
     offset: int,
     *,
     begins_small: bool = False,
-    striping: Striping = UNSTRIPED,
+    max_stripes: int = 0,
     upload: Upload | None = None,
 ) -> synchronizer_pb2.PushResponse:
     """Sends a push from byte ``offset`` on; with ``begins_small``, `SMALL_CHUNK_BYTES` first.
 
-    With ``striping``, a large payload crosses a long link on several connections. ``upload``
+    With ``max_stripes``, a large payload crosses a long link on several connections. ``upload``
     sets the size of the chunks and records the progress.
 
     Raises:
@@ -182,7 +178,7 @@ async def send(
     header.offset_bytes = offset
     first_bytes = SMALL_CHUNK_BYTES if begins_small else 0
     upload = upload or Upload()
-    response = await StripedPush(header, payload, first_bytes, upload).run(transport, striping)
+    response = await StripedPush(header, payload, first_bytes, upload).run(transport, max_stripes)
     if response.outcome == synchronizer_pb2.PUSH_OUTCOME_UNSPECIFIED:
         raise malformed("a push was answered without an outcome")
     must_resume = response.outcome == synchronizer_pb2.PUSH_OUTCOME_RESUME

@@ -20,14 +20,10 @@ from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import MAX_SHARDS, Range
-from decoupled_diloco.rpc.extra_connections import (
-    DIRECT,
-    UNSTRIPED,
-    Striping,
-)
 from decoupled_diloco.rpc.range_updates import RangeUpdate
 from decoupled_diloco.rpc.stripes import (
     MAX_CONNECTIONS,
+    MAX_STRIPES,
     is_stripe_lost,
 )
 from decoupled_diloco.tasks import cancel, while_reachable
@@ -53,17 +49,17 @@ _TRANSIENT: Final = frozenset({Reason.UNAVAILABLE, Reason.TRUNCATED, Reason.TOO_
 _STALLED: Final = (Reason.TOO_LATE, Reason.NO_PROGRESS)
 
 
-def _choose_stripings(
+def _limit_stripes(
     address: str, num_shards: int, *, may_stripe: bool, is_part: bool
-) -> tuple[Striping, Striping]:
+) -> tuple[int, int]:
     """Returns the stripes that a range may have on its way to its shard, and to the leader."""
     if not may_stripe:
-        return UNSTRIPED, UNSTRIPED
+        return 0, 0
     if not address:  # The leader holds the range itself.
-        return DIRECT, DIRECT
+        return MAX_STRIPES, MAX_STRIPES
     # If all ranges fall back on the leader at once, they share its limit on stripes. An island's
     # part may get no stripe, because the ranks have many connections anyway.
-    return DIRECT, Striping(max(MAX_CONNECTIONS // num_shards, 0 if is_part else 1))
+    return MAX_STRIPES, max(MAX_CONNECTIONS // num_shards, 0 if is_part else 1)
 
 
 @dataclass(slots=True)
@@ -131,7 +127,7 @@ class Routes:
                 payload,
                 offset,
                 begins_small=begins_small,
-                striping=DIRECT,
+                max_stripes=MAX_STRIPES,
                 upload=upload,
             )
         # A round that loses a shard pulls again. The earlier push may still be on its way to the
@@ -198,7 +194,7 @@ class Routes:
         )
         offset = 0
         num_leader_failures = 0
-        to_shard, to_leader = _choose_stripings(
+        to_shard, to_leader = _limit_stripes(
             part.address, part.num_shards, may_stripe=part.may_stripe, is_part=part.part is not None
         )
         check = partial(self._check_stalled_route, part.address, upload)
@@ -206,10 +202,10 @@ class Routes:
         while True:
             try:
                 calls = direct or self._leader
-                striping = to_shard if direct else to_leader
+                max_stripes = to_shard if direct else to_leader
                 async with while_reachable(check, PATIENCE_S) if direct else nullcontext():
                     response = await send(
-                        calls, header, part.payload, offset, striping=striping, upload=upload
+                        calls, header, part.payload, offset, max_stripes=max_stripes, upload=upload
                     )
             except DilocoError as error:
                 if direct is not None:
@@ -320,7 +316,7 @@ class Routes:
             request.range.stop = part.stop
         shards = header.shard_addresses
         address = shards[part.shard] if shards else ""
-        to_shard, to_leader = _choose_stripings(
+        to_shard, to_leader = _limit_stripes(
             address, len(shards), may_stripe=may_stripe, is_part=is_part
         )
         while True:
@@ -341,12 +337,12 @@ class Routes:
             await asyncio.sleep(RETRY_S)
 
     async def _receive(
-        self, transport: Transport, striping: Striping, part: Range, request: pb.FetchRangeRequest
+        self, transport: Transport, max_stripes: int, part: Range, request: pb.FetchRangeRequest
     ) -> RangeUpdate:
         """Collects one range. Only a shard's own transport has a timeout."""
         patience_s = None if transport is self._leader else PATIENCE_S
         fp32_bytes = 4 * part.num_elements
-        stream = striped_watch.watch(transport, request, fp32_bytes, striping)
+        stream = striped_watch.watch(transport, request, fp32_bytes, max_stripes)
         update = RangeUpdate(part)
         loop = asyncio.get_running_loop()
         try:

@@ -16,7 +16,6 @@ from decoupled_diloco.errors import DilocoError
 from decoupled_diloco.fault_points import FaultPoint, crosses_half, reach
 from decoupled_diloco.rpc.extra_connections import (
     ExtraConnection,
-    Striping,
     extra_connections,
 )
 from decoupled_diloco.rpc.raw_chunks import raw_message
@@ -65,11 +64,11 @@ class StripedPush:
         self._is_repeating = False
         self._is_over = False
 
-    async def run(self, transport: Transport, striping: Striping) -> pb.PushResponse:
+    async def run(self, transport: Transport, max_stripes: int) -> pb.PushResponse:
         """Returns the answer. Raises DilocoError if the main stream, on ``transport``, fails."""
         pool = extra_connections(transport)
         num_bytes = len(self._payload) - self._header.offset_bytes
-        offered = [] if pool is None else await pool.choose(num_bytes, striping)
+        offered = [] if pool is None else await pool.choose(num_bytes, max_stripes)
         # A connection rests for a while after a failure.
         extras = [x for x in offered if not x.rest_left_s and x.num_pushes < _MAX_PUSHES]
         patience_s = PATIENCE_S + (0 if pool is None else _ROUND_TRIPS * pool.round_trip_s)

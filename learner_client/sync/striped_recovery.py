@@ -12,7 +12,6 @@ from contextlib import aclosing, asynccontextmanager
 from decoupled_diloco.codecs import codec_in_force, get_codec
 from decoupled_diloco.errors import DilocoError
 from decoupled_diloco.rpc.extra_connections import (
-    DIRECT,
     DownloadStripes,
     ExtraConnection,
     extra_connections,
@@ -82,7 +81,7 @@ async def _open_connections(
     codec = get_codec(codec_in_force(grant.settings.codec_up))
     _, push_bytes = codec.payload_bounds(max(x.num_elements for x in layout.fragments))
     async with aclosing(pool.separate()) as separate_pool:
-        yield await separate_pool.choose(push_bytes, DIRECT)
+        yield await separate_pool.choose(push_bytes)
 
 
 async def _extend_hellos(requests: Requests, fields: pb.RecoverHello) -> Requests:

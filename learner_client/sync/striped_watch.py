@@ -13,11 +13,10 @@ from contextlib import aclosing
 from typing import Final
 
 from decoupled_diloco.rpc.extra_connections import (
-    DIRECT,
     DownloadStripes,
-    Striping,
     extra_connections,
 )
+from decoupled_diloco.rpc.stripes import MAX_STRIPES
 from decoupled_diloco.rpc.wire import malformed
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from learner_client.transport.grpc import Transport
@@ -32,7 +31,7 @@ async def watch(
     transport: Transport,
     request: pb.WatchRequest | pb.FetchRangeRequest,
     largest_bytes: int,
-    striping: Striping = DIRECT,
+    max_stripes: int = MAX_STRIPES,
 ) -> AsyncGenerator[pb.WatchResponse]:
     """Watches or fetches a range, with stripes if they speed up an update of ``largest_bytes``.
 
@@ -46,7 +45,7 @@ async def watch(
         main_request.incarnation if main_request.HasField("incarnation") else None,
     )
     pool = extra_connections(transport)
-    if pool and (extras := await pool.choose(largest_bytes, striping)):
+    if pool and (extras := await pool.choose(largest_bytes, max_stripes)):
         main_request.transfer_id = stripes.transfer_id
         main_request.num_stripes = stripes.open(extras)
     if isinstance(main_request, pb.WatchRequest):

@@ -16,7 +16,8 @@ from prometheus_client import ProcessCollector
 from prometheus_client.exposition import generate_latest
 
 from decoupled_diloco.errors import Reason
-from decoupled_diloco.telemetry.metrics import Sheet
+from decoupled_diloco.security.validity import put_validities
+from decoupled_diloco.telemetry.metrics import PREFIX, Sheet
 from decoupled_diloco.v1 import admin_pb2 as pb
 from synchronizer_server.core.health.verdict import STORE_HANGS
 from synchronizer_server.core.roster import LearnerState
@@ -24,7 +25,6 @@ from synchronizer_server.leader.engine import Engine
 from synchronizer_server.node.node import Node
 from synchronizer_server.rpc.access import RULES
 from synchronizer_server.stats.metric_table import (
-    CERTIFICATES,
     FORGOTTEN_S,
     LOOP_DELAY,
     MOST_LEARNERS,
@@ -100,7 +100,7 @@ class Metrics:
             sheet.put("diloco_refused_calls_total", number, method=method, reason=reason)
         sheet.put("diloco_delayed_messages_total", refusals.num_delayed)
         sheet.histogram(LOOP_DELAY.name, self.loop_delay)
-        CERTIFICATES.put(sheet, node.resources.security.look())
+        put_validities(sheet, PREFIX, node.resources.security.look())
         status = node.board.status()
         engine = None if node.board.leading is None else node.board.leading.engine
         before = Baseline()

@@ -49,7 +49,6 @@ from decoupled_diloco.rpc.channel import (
 )
 from decoupled_diloco.rpc.claims import Claim, claim_from
 from decoupled_diloco.rpc.extra_connections import (
-    DIRECT,
     DownloadStripes,
     ExtraConnections,
 )
@@ -311,7 +310,7 @@ class Follower:
         async with contextlib.aclosing(extras), contextlib.aclosing(self._stripes):
             # During each round trip of a probe, the main stream would carry 4 MB alone.
             extras.adopt(round_trip_s)
-            self._stripes.open(await extras.choose(MIN_STRIPED_BYTES, DIRECT))
+            self._stripes.open(await extras.choose(MIN_STRIPED_BYTES))
             await asyncio.Future()  # The stripes end with the stream.
 
     async def _receive(self, call: Call, due: asyncio.Queue[_Received]) -> None:

@@ -20,7 +20,6 @@ from decoupled_diloco.kernels import backend
 from decoupled_diloco.layout import MAX_SHARDS, Layout, Share
 from decoupled_diloco.protocol import PROTOCOL_VERSION
 from decoupled_diloco.rpc.extra_connections import (
-    DIRECT,
     DownloadStripes,
     ExtraConnections,
 )
@@ -544,7 +543,7 @@ class Session(Obeying):
         if num_bytes >= MIN_STRIPED_BYTES and self._shard.dial_extras is not None:
             if source not in self._extras:
                 self._extras[source] = self._shard.dial_extras(source)
-            extras = await self._extras[source].choose(num_bytes, DIRECT)
+            extras = await self._extras[source].choose(num_bytes)
             request.transfer_id = stripes.transfer_id
             request.num_stripes = stripes.open(extras)
         async with aclosing(stripes), aclosing(responses_of(stub.Read(request))) as responses:

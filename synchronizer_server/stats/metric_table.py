@@ -6,7 +6,7 @@ or `FORGOTTEN_S` after its last heartbeat. At most `MOST_LEARNERS` learners have
 
 from typing import Final
 
-from decoupled_diloco.security.validity import ValidityMetrics
+from decoupled_diloco.security.validity import validity_metrics
 from decoupled_diloco.telemetry.metrics import BUILD_INFO, PREFIX, Kind, MetricSpec, counter, gauge
 
 FORGOTTEN_S: Final = 900.0
@@ -43,7 +43,6 @@ LOOP_DELAY: Final = _histogram(
     "diloco_event_loop_delay_seconds",
     "Delay of this process's event loop, which adds to every call that it serves.",
 )
-CERTIFICATES: Final = ValidityMetrics(PREFIX)
 
 TABLE: Final[tuple[MetricSpec, ...]] = (
     # The process
@@ -63,7 +62,7 @@ TABLE: Final[tuple[MetricSpec, ...]] = (
     gauge("diloco_membership_up", "0 while Redis does not answer the leader's membership calls."),
     gauge("diloco_lease_keeper_up", "0 while Redis does not answer calls for the leader lease."),
     LOOP_DELAY,
-    *CERTIFICATES.specs,
+    *validity_metrics(PREFIX),
     gauge(
         "diloco_waits",
         "Current waits, by subject (round, seed, snapshot, data, recovery, leadership) and reason.",

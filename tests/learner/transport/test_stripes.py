@@ -15,10 +15,9 @@ from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.layout import TensorSpec
 from decoupled_diloco.rpc.channel import open_channel
 from decoupled_diloco.rpc.extra_connections import (
-    DIRECT,
     connections_for,
 )
-from decoupled_diloco.rpc.stripes import STRIPE_CHUNK_BYTES, Collector
+from decoupled_diloco.rpc.stripes import MAX_STRIPES, STRIPE_CHUNK_BYTES, Collector
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from diloco_fleet.chaos.network.proxy import ProxiedLink, Proxies, Way
 from learner_client import Learner
@@ -82,7 +81,9 @@ class Rig:
         return [link.ways[Way(way)].num_bytes for link in self.links[1:]]
 
     async def send(self, header, payload, offset=0, **options):
-        return await send(self.transport, header, payload, offset, striping=DIRECT, **options)
+        return await send(
+            self.transport, header, payload, offset, max_stripes=MAX_STRIPES, **options
+        )
 
     async def seed(self):
         payload = bytes(get_codec("fp32").encode(FIRST))
