@@ -6,7 +6,6 @@ import copy
 import itertools
 import logging
 import math
-from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 from typing import Final
@@ -81,40 +80,36 @@ class ExtraConnections:
     """Opens extra connections once a large payload is to cross a long link.
 
     Args:
-        control: the connection on which the round trip is measured. It carries no payloads.
-        connect: opens another connection to the same synchronizer.
+        address: ``host:port`` of the server.
         connections: connections per payload; 0 chooses by the round trip.
 
     Attributes:
+        control: the connection on which the round trip is measured. It carries no payloads.
+        open_bulk: opens another connection to the same server.
         round_trip_s: the shortest round trip measured; infinite before the first.
+
+    Raises:
+        UsageError: as ``opener``.
     """
 
     def __init__(
         self,
-        control: RotatingConnection,
-        connect: Callable[[], RotatingConnection],
-        connections: int,
+        address: str,
+        security: Security,
+        opener: ChannelOpener = open_channel,
+        connections: int = 0,
     ) -> None:
-        self._control = control
-        self._connect = connect
+        self.control = RotatingConnection(address, "control", security, opener)
+        self.open_bulk = partial(
+            RotatingConnection, address, "bulk", security, opener, control=self.control
+        )
         self._wanted = connections
         self.round_trip_s = math.inf
         self._number = 1 if connections == 1 else 0  # 0 until it is negotiated
         self._opened: list[ExtraConnection] = []
         self._turns = itertools.count()
-        self._owns_control = False
+        self._owns_control = True
         self._is_closed = False
-
-    @classmethod
-    def to(
-        cls, address: str, security: Security, opener: ChannelOpener = open_channel
-    ) -> ExtraConnections:
-        """Builds an instance with a control connection of its own. Raises as ``opener``."""
-        control = RotatingConnection(address, "control", security, opener)
-        bulk = partial(RotatingConnection, address, "bulk", security, opener, control=control)
-        extras = cls(control, bulk, 0)
-        extras._owns_control = True
-        return extras
 
     def adopt(self, round_trip_s: float) -> None:
         """Uses a round trip that the caller has measured, instead of sending probes."""
@@ -147,19 +142,19 @@ class ExtraConnections:
         if self._is_closed:
             return []
         while len(self._opened) < self._number - 1:
-            self._opened.append(ExtraConnection(self._connect()))
+            self._opened.append(ExtraConnection(self.open_bulk()))
         extras = self._opened[: self._number - 1]
         if len(extras) <= max_stripes:
             return extras
         return [extras[next(self._turns) % len(extras)] for _ in range(max_stripes)]
 
     async def aclose(self) -> None:
-        """Closes the extra connections."""
+        """Closes the extra connections, and ``control`` unless this came from `separate`."""
         self._is_closed = True
         for extra in self._opened:
             await extra.calls.aclose()
         if self._owns_control:
-            await self._control.aclose()
+            await self.control.aclose()
 
     async def _negotiate(self) -> int:
         is_measured = math.isfinite(self.round_trip_s)
@@ -181,7 +176,7 @@ class ExtraConnections:
         request = pb.OfferStripesRequest(watcher_id="probe")
         loop = asyncio.get_running_loop()
         began = loop.time()
-        offer = await self._control.ask(
+        offer = await self.control.ask(
             lambda link: watch.ask(
                 link.synchronizer, request, pb.OfferStripesResponse, _PROBE_DEADLINE_S
             )

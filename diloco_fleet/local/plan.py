@@ -459,16 +459,13 @@ def _claim(port: int) -> None:
 
 
 def _probe(probes: ExitStack, port: int) -> int:
-    probe = probes.enter_context(socket.socket(socket.AF_INET, socket.SOCK_STREAM))
-    probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-    try:
-        probe.bind((_HOST, port))
-        probe.listen()  # or the next probe could bind the same port
+    try:  # It listens, or the next probe could bind the same port.
+        probe = probes.enter_context(socket.create_server((_HOST, port)))
     except OSError as error:
         raise UsageError(
             Reason.PORT_IN_USE,
-            f"port {port} of {_HOST} cannot be used ({error.strerror}); choose another --port, "
-            "or leave it out for a free one",
+            f"port {port} of {_HOST} cannot be used ({os.strerror(error.errno or 0)}); choose "
+            "another --port, or leave it out for a free one",
             port=port,
         ) from error
     return int(probe.getsockname()[1])

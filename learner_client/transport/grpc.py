@@ -1,7 +1,6 @@
 """The gRPC transport. Control calls have their own connection, so payloads never delay them."""
 
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
-from functools import partial
 from typing import Any
 
 from decoupled_diloco.compat import watch
@@ -55,13 +54,10 @@ class GrpcTransport:
         connections: int = 0,
     ) -> None:
         self._address = address
-        self._control = RotatingConnection(address, "control", security, opener)
-        self._open_bulk = partial(
-            RotatingConnection, address, "bulk", security, opener, control=self._control
-        )
-        self._bulk = self._open_bulk()
+        self.extras = ExtraConnections(address, security, opener, connections)
+        self._control = self.extras.control
+        self._bulk = self.extras.open_bulk()
         self._recovery: RotatingConnection | None = None
-        self.extras = ExtraConnections(self._control, self._open_bulk, connections)
 
     async def get_run(self, request: admin_pb2.GetRunRequest) -> admin_pb2.GetRunResponse:
         """Returns the run's settings and layout."""
@@ -147,7 +143,7 @@ class GrpcTransport:
         self, requests: AsyncIterator[pb.RecoverRequest]
     ) -> AsyncGenerator[pb.RecoverResponse]:
         """Opens a recovery, as its recipient or as a donor."""
-        self._recovery = self._recovery or self._open_bulk()
+        self._recovery = self._recovery or self.extras.open_bulk()
         return self._recovery.stream(lambda link: link.synchronizer.Recover(requests))
 
     async def leave(self, request: pb.LeaveRequest) -> pb.LeaveResponse:
@@ -170,11 +166,10 @@ class GrpcTransport:
 
     async def aclose(self) -> None:
         """Closes the connections; calls in flight end with ``UNAVAILABLE``."""
-        await self._control.aclose()
+        await self.extras.aclose()
         await self._bulk.aclose()
         if self._recovery is not None:
             await self._recovery.aclose()
-        await self.extras.aclose()
 
     async def _check_release(self, protocol: int) -> None:
         """Raises ``PROTOCOL_MISMATCH`` if the synchronizer's release is too old to speak to."""

@@ -80,7 +80,7 @@ class ShardProcess:
                     scratch=settings.store,
                 ),
                 dial=partial(open_channel, purpose="shard-copy", security=security),
-                dial_extras=partial(ExtraConnections.to, security=security),
+                dial_extras=partial(ExtraConnections, security=security),
                 measure=_Meter(settings).measure,
                 threads=settings.threads,
             )

@@ -306,7 +306,7 @@ class Follower:
     async def _open_stripes(self, address: str, round_trip_s: float) -> None:
         """Opens stripes once large tensors cross a long link. Records never wait for that."""
         await self._large_tensor.wait()
-        extras = ExtraConnections.to(address, self._security, self._opener)
+        extras = ExtraConnections(address, self._security, self._opener)
         async with contextlib.aclosing(extras), contextlib.aclosing(self._stripes):
             # During each round trip of a probe, the main stream would carry 4 MB alone.
             extras.adopt(round_trip_s)
