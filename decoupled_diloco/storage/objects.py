@@ -206,7 +206,7 @@ def folders(folder: Url) -> list[str]:
 
 def exists(url: Url) -> bool:
     """Whether there is an object at a URL."""
-    return url.name in sizes(Url(url.text.rpartition("/")[0]))
+    return url.name in sizes(url.parent)
 
 
 def read(url: Url, start: int | None = None, end: int | None = None) -> bytes:

@@ -10,8 +10,7 @@ from pathlib import Path
 from typing import Final, Self
 
 from decoupled_diloco.errors import UsageError, invalid
-from decoupled_diloco.files import fsync_path, storage_errors
-from decoupled_diloco.storage import objects, store_format
+from decoupled_diloco.storage import locations, objects, store_format
 from decoupled_diloco.storage.named_files import NAMED_FILE
 from decoupled_diloco.storage.range_files import WHOLE, RangeFile
 from decoupled_diloco.values.urls import Url, path_or_url
@@ -161,40 +160,10 @@ def part_name(learner_id: str) -> str:
 
 def read_marks(snapshot: Path | Url) -> frozenset[int]:
     """Returns the lines that have discarded a snapshot. Raises the errors of its storage."""
-    if isinstance(snapshot, Url):
-        names = list(objects.sizes(snapshot))
-    else:
-        with storage_errors(snapshot, "reading"):
-            try:
-                names = [path.name for path in snapshot.iterdir()]
-            except FileNotFoundError:  # A running leader has just pruned it.
-                names = []
+    names = locations.names_in(snapshot)
     return frozenset(int(match[1]) for name in names if (match := _MARK.fullmatch(name)))
 
 
-def write_mark(snapshot: Path | Url, line: int) -> None:
-    """Records durably that a line has discarded a snapshot. Raises the errors of its storage."""
-    mark = _mark_of(snapshot, line)
-    if isinstance(mark, Url):
-        objects.write(mark, [b""])
-        return
-    with storage_errors(mark, "writing"):
-        mark.touch()
-        fsync_path(mark.parent)
-
-
-def remove_mark(snapshot: Path | Url, line: int) -> None:
-    """Undoes `write_mark`. Without such a mark, it needs no permission to write."""
-    if line not in read_marks(snapshot):
-        return
-    mark = _mark_of(snapshot, line)
-    if isinstance(mark, Url):
-        objects.remove([mark])
-        return
-    with storage_errors(mark, "writing"):
-        mark.unlink(missing_ok=True)
-        fsync_path(mark.parent)
-
-
-def _mark_of(snapshot: Path | Url, line: int) -> Path | Url:
+def mark_of(snapshot: Path | Url, line: int) -> Path | Url:
+    """Returns the file that marks a snapshot as discarded by a line."""
     return snapshot / f"line-{line}{MARK_SUFFIX}"

@@ -61,6 +61,11 @@ class Url:
         """The last component."""
         return self.text.rpartition("/")[2]
 
+    @property
+    def parent(self) -> Url:
+        """The folder that holds it."""
+        return Url(self.text.rpartition("/")[0])
+
 
 def is_url(location: object) -> bool:
     """Whether a path or a text is meant as a URL, valid or not."""

@@ -9,7 +9,7 @@ from typing import Any, Final
 from decoupled_diloco import presence
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.recipes import recipe_of_branch
-from decoupled_diloco.storage import objects
+from decoupled_diloco.storage import locations
 from decoupled_diloco.storage.run_identity import new_uid, uid_at
 from decoupled_diloco.storage.snapshots import part_name
 from decoupled_diloco.values.urls import Url
@@ -48,7 +48,8 @@ def resume_from(
         DilocoError: SNAPSHOT_NOT_FOUND or an error of the store. Nothing has changed then.
     """
     # Imported late, so that other commands start quickly.
-    from synchronizer_server.node.restore import complete_snapshots, restore_stores
+    from synchronizer_server.node.restore import restore_stores
+    from synchronizer_server.store.snapshots import complete_snapshots
 
     snapshots = snapshots or files.snapshots
     # Restore the standby's store too: both must agree before either leads.
@@ -63,7 +64,7 @@ def resume_from(
     result = restore_stores(stores or [files.store_of(0)], run_id, snapshots, choice, skip_data)
     show(result.describe())
     folder = snapshots / str(result.manifest.name)
-    names = objects.sizes(folder) if isinstance(folder, Url) else [x.name for x in folder.iterdir()]
+    names = locations.names_in(folder)
     for learner_id in sorted(result.manifest.participants):
         if (part := folder / part_name(learner_id)).name not in names:
             show(
@@ -151,7 +152,7 @@ def source_of_new_run(resolved: Resolved) -> tuple[Resolved, Path | Url | None]:
     Raises:
         UsageError: CONFIG_CONFLICT if the settings name no folder of snapshots.
     """
-    from synchronizer_server.node.restore import complete_snapshots
+    from synchronizer_server.store.snapshots import complete_snapshots
 
     if (snapshots := resolved.fleet.value.snapshots) is None:
         raise UsageError(
@@ -174,7 +175,7 @@ def snapshots_in(location: Path | Url) -> Path | Url:
 
 def list_snapshots(location: Path | Url) -> list[str]:
     """Returns one line per complete snapshot in a folder of snapshots, oldest first."""
-    from synchronizer_server.node.restore import complete_snapshots
+    from synchronizer_server.store.snapshots import complete_snapshots
 
     found = complete_snapshots(location)
     if not found:

@@ -15,12 +15,12 @@ from typing import Final, NamedTuple
 
 from decoupled_diloco import presence
 from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.storage import locations
+from decoupled_diloco.storage.locations import Location
 from decoupled_diloco.storage.run_identity import uid_at
 from decoupled_diloco.storage.snapshots import USED_SUFFIX, SnapshotName, line_of, part_name
 from decoupled_diloco.values.urls import Url
-from learner_client.checkpoint import locations
 from learner_client.checkpoint.compat import USED_IN_ANY_TERM
-from learner_client.checkpoint.locations import Location
 from learner_client.checkpoint.saved_state import ResumePoint, saved_state_from
 from learner_client.checkpoint.snapshots import SnapshotDirectory
 from learner_client.checkpoint.training_state import (

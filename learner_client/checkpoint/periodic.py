@@ -17,9 +17,9 @@ from pathlib import Path
 from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.storage import locations
+from decoupled_diloco.storage.locations import Location
 from decoupled_diloco.threads import thread_pool
-from learner_client.checkpoint import locations
-from learner_client.checkpoint.locations import Location
 from learner_client.checkpoint.rank_files import checkpoint_id_of, remove_leftovers
 from learner_client.checkpoint.training_state import TrainingState, save_training_state
 from learner_client.model.inner_state import ALLOWS_INFINITY, has_nan, is_finite

@@ -12,8 +12,9 @@ from typing import Any, TypedDict
 
 import torch
 
-from learner_client.checkpoint import locations, resharding
-from learner_client.checkpoint.locations import Location
+from decoupled_diloco.storage import locations
+from decoupled_diloco.storage.locations import Location
+from learner_client.checkpoint import resharding
 from learner_client.checkpoint.outline import json_from
 from learner_client.checkpoint.resharding import Kind, Shape, TensorShard
 from learner_client.checkpoint.training_state import INDEX, TrainingState, load_training_state

@@ -32,10 +32,10 @@ from torch import nn
 
 from decoupled_diloco import machine
 from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.storage.locations import Location
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from learner_client.checkpoint import resharding
 from learner_client.checkpoint.compat import numbered_groups_in
-from learner_client.checkpoint.locations import Location
 from learner_client.checkpoint.memory import CopyNeed
 from learner_client.checkpoint.outline import Tensors, flatten
 from learner_client.checkpoint.rank_files import ShardReader, index_of

@@ -15,7 +15,7 @@ from typing import Final
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, reach
 from decoupled_diloco.files import fsync_path, storage_errors
-from decoupled_diloco.storage import objects
+from decoupled_diloco.storage import locations, objects
 from decoupled_diloco.storage.snapshots import (
     DONATING,
     USED_SUFFIX,
@@ -26,7 +26,6 @@ from decoupled_diloco.storage.snapshots import (
 from decoupled_diloco.v1 import types_pb2
 from decoupled_diloco.values.urls import Url, path_or_url
 from decoupled_diloco.values.versions import Version
-from learner_client.checkpoint import locations
 from learner_client.checkpoint.outline import json_from
 from learner_client.checkpoint.rank_files import remove_leftovers
 from learner_client.checkpoint.training_state import TrainingState, read_label, save_training_state

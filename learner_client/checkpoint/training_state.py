@@ -24,9 +24,8 @@ from torch import nn
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.files import storage_errors, write_atomically
-from decoupled_diloco.storage import objects
+from decoupled_diloco.storage import locations, objects
 from decoupled_diloco.values.urls import Url, path_or_url
-from learner_client.checkpoint import locations
 from learner_client.checkpoint.compat import upgrade_tensors
 from learner_client.checkpoint.outline import Tensors, json_from
 from learner_client.checkpoint.saved_state import check_saved_state

@@ -36,10 +36,10 @@ import torch
 from torch import Tensor
 
 from decoupled_diloco import machine
+from decoupled_diloco.storage.locations import Location
 from decoupled_diloco.threads import thread_pool
 from decoupled_diloco.values.urls import path_or_url
 from learner_client.checkpoint.checksums import digest_of_values, digests_of
-from learner_client.checkpoint.locations import Location
 from learner_client.checkpoint.memory import CopyNeed
 from learner_client.checkpoint.outline import json_tensor
 from learner_client.checkpoint.periodic import write_checkpoint

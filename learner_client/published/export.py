@@ -11,10 +11,9 @@ from typing import Final, NamedTuple
 
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.files import fsync_path, make_private_folder, storage_errors
-from decoupled_diloco.storage import objects
+from decoupled_diloco.storage import locations, objects
+from decoupled_diloco.storage.locations import Location
 from decoupled_diloco.values.urls import Url
-from learner_client.checkpoint import locations
-from learner_client.checkpoint.locations import Location
 from learner_client.model.pretrained_files import CONFIG_FILE, TOKENIZER_FILES
 from learner_client.model.safetensors_io import LazyTensor, iter_file
 from learner_client.published.contents import Contents, Names, contents_of

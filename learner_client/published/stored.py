@@ -15,7 +15,7 @@ from decoupled_diloco import open_files, presence
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.files import storage_errors
 from decoupled_diloco.layout import Layout
-from decoupled_diloco.storage import records
+from decoupled_diloco.storage import locations, records
 from decoupled_diloco.storage import store_format as names
 from decoupled_diloco.storage.buffer_sets import BufferSet
 from decoupled_diloco.storage.cuts import StoredCut
@@ -24,7 +24,6 @@ from decoupled_diloco.storage.run_identity import description_file, uid_at, uid_
 from decoupled_diloco.storage.snapshots import MANIFEST, names_among, pending_restore, read_marks
 from decoupled_diloco.values.urls import Url
 from decoupled_diloco.values.versions import Version
-from learner_client.checkpoint import locations
 from learner_client.model.vector_file import VectorFile
 from learner_client.published.model import PublishedModel
 

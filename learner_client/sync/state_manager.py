@@ -35,13 +35,13 @@ from torch import Tensor
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.layout import Fragment
 from decoupled_diloco.storage import objects
+from decoupled_diloco.storage.locations import Location
 from decoupled_diloco.storage.snapshots import SnapshotName
 from decoupled_diloco.telemetry.journal import Journal
 from decoupled_diloco.threads import thread_pool
 from decoupled_diloco.values.urls import Url
 from decoupled_diloco.values.versions import Version
 from learner_client.checkpoint.finder import Finder, Found, RunFacts
-from learner_client.checkpoint.locations import Location
 from learner_client.checkpoint.memory import memory_shortage
 from learner_client.checkpoint.periodic import PeriodicWriter, ended_before_first
 from learner_client.checkpoint.rank_files import checkpoint_id_of

@@ -8,7 +8,7 @@ files are not linked, so that damage to one run's file cannot reach the other ru
 import dataclasses
 import secrets
 import shutil
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -17,7 +17,7 @@ from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.files import storage_errors
 from decoupled_diloco.recipes import recipe_of_branch
 from decoupled_diloco.settings import RunSettings
-from decoupled_diloco.storage import objects
+from decoupled_diloco.storage.locations import Location, folders_in, names_in, read_blocks
 from decoupled_diloco.storage.run_identity import (
     INHERITED_TOKENS_KEY,
     Parent,
@@ -32,12 +32,7 @@ from decoupled_diloco.storage.store_format import RUN_FILE, record_name
 from decoupled_diloco.values.urls import Url
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.core.restored_data import drop_data
-from synchronizer_server.node.restore import (
-    RestoreResult,
-    choose,
-    complete_snapshots,
-    restore_stores,
-)
+from synchronizer_server.node.restore import RestoreResult, choose, restore_stores
 from synchronizer_server.store.base import Manifest, RunDescription
 from synchronizer_server.store.envelope import (
     decode_record,
@@ -47,10 +42,9 @@ from synchronizer_server.store.envelope import (
     encode_run,
 )
 from synchronizer_server.store.files import make_directory, sync_path, write_blocks
-from synchronizer_server.store.paths import SNAPSHOTS, StorePaths, listing
+from synchronizer_server.store.paths import SNAPSHOTS, StorePaths
 from synchronizer_server.store.run_layout import recipe_values
-
-Location = Path | Url
+from synchronizer_server.store.snapshots import complete_snapshots
 
 
 def branch_stores(
@@ -125,7 +119,7 @@ def with_own_data(
 def tokens_at(folder: Location, name: SnapshotName) -> int:
     """Returns the tokens that counted towards ``total_tokens`` at the snapshot in a folder."""
     _, description = _run_of(folder)
-    record = decode_record(b"".join(_blocks(folder / record_name(name.global_step)))).record
+    record = decode_record(b"".join(read_blocks(folder / record_name(name.global_step)))).record
     return inherited_tokens(description) + sum(record.tokens_processed_by_learner.values())
 
 
@@ -136,7 +130,7 @@ def recipe_at(folder: Location) -> dict[str, Any]:
 
 def _run_of(folder: Location) -> tuple[str, RunDescription]:
     file = folder / RUN_FILE if isinstance(folder, Url) else description_file(folder)
-    return decode_run(b"".join(_blocks(file)))
+    return decode_run(b"".join(read_blocks(file)))
 
 
 def _relabelled(
@@ -145,7 +139,7 @@ def _relabelled(
     """Returns the parent, the branch's uid, and new versions of the files that name the run."""
     record_file = record_name(manifest.name.global_step)
     parent_id, description = _run_of(folder)
-    envelope = decode_record(b"".join(_blocks(folder / record_file)))
+    envelope = decode_record(b"".join(read_blocks(folder / record_file)))
     older = parent_of(description)
     parent = Parent(
         run_id=parent_id,
@@ -203,36 +197,15 @@ def _copy(source: Location, target: Location, replaced: Mapping[str, bytes]) -> 
 
 
 def _write_files(source: Location, target: Location, replaced: Mapping[str, bytes]) -> None:
-    for name in _names(source):
+    for name in sorted({*names_in(source)} - {*folders_in(source)}):
         if name not in replaced and not name.endswith((USED_SUFFIX, MARK_SUFFIX, ".tmp")):
-            _write(target / name, _blocks(source / name))
-    if MANIFEST not in _names(source):  # Pruning removes it first.
+            write_blocks(target / name, read_blocks(source / name), sync=True)
+    if MANIFEST not in names_in(source):  # Pruning removes it first.
         raise UsageError(
             Reason.SNAPSHOT_NOT_FOUND, f"{source} was removed while it was copied; choose another"
         )
     for name, content in replaced.items():
-        _write(target / name, [content])
-
-
-def _names(folder: Location) -> list[str]:
-    if isinstance(folder, Url):
-        return list(objects.sizes(folder))
-    return [x.name for x in listing(folder) if presence.is_file(x)]
-
-
-def _blocks(file: Location) -> Iterable[bytes]:
-    if isinstance(file, Url):
-        yield from objects.read_blocks(file)
-    else:
-        with storage_errors(file):
-            yield from objects.blocks_of(file)
-
-
-def _write(file: Location, blocks: Iterable[bytes]) -> None:
-    if isinstance(file, Url):
-        objects.write(file, blocks)
-    else:
-        write_blocks(file, blocks, sync=True)
+        write_blocks(target / name, [content], sync=True)
 
 
 def _in_use(problem: str, remedy: str) -> UsageError:

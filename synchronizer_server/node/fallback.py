@@ -18,24 +18,23 @@ from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.files import storage_errors
-from decoupled_diloco.storage import objects
+from decoupled_diloco.storage.locations import read_if_exists
 from decoupled_diloco.storage.records import DAMAGE
 from decoupled_diloco.storage.snapshots import SnapshotName
 from decoupled_diloco.storage.store_format import RUN_FILE
 from decoupled_diloco.telemetry.journal import Journal
-from decoupled_diloco.values.urls import Url
 from synchronizer_server.core.election import NO_RECORD, Standing
 from synchronizer_server.election.authentication import read_key
 from synchronizer_server.election.peers import PeerClient
-from synchronizer_server.node.restore import complete_snapshots, restore_store
+from synchronizer_server.node.restore import restore_store
 from synchronizer_server.settings import ServerSettings
 from synchronizer_server.stats.run_warnings import RunWarnings
 from synchronizer_server.store.disk import DiskStore
 from synchronizer_server.store.envelope import decode_run
-from synchronizer_server.store.files import read_if_exists, write_durably
+from synchronizer_server.store.files import write_durably
 from synchronizer_server.store.lineage import last_record_without
 from synchronizer_server.store.paths import StorePaths
-from synchronizer_server.store.snapshots import link_or_copy
+from synchronizer_server.store.snapshots import complete_snapshots, link_or_copy
 from synchronizer_server.store.stored_settings import newest_record
 
 logger = logging.getLogger(__name__)
@@ -176,8 +175,7 @@ class _Fallback:
 
     def _description(self) -> bytes | None:
         for name in self._snapshots():
-            file = self._location / str(name) / RUN_FILE
-            data = objects.read(file) if isinstance(file, Url) else read_if_exists(file)
+            data = read_if_exists(self._location / str(name) / RUN_FILE)
             with contextlib.suppress(DilocoError):
                 decode_run(data or b"")
                 return data

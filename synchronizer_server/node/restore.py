@@ -24,7 +24,7 @@ import secrets
 import shutil
 import time
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
@@ -36,15 +36,16 @@ from decoupled_diloco.files import storage_errors
 from decoupled_diloco.rpc.channel import ADMIN_DEADLINE_S, MAX_LISTING_MESSAGE_BYTES, open_channel
 from decoupled_diloco.rpc.wire import run_request
 from decoupled_diloco.security.credentials import Security
-from decoupled_diloco.storage import objects
+from decoupled_diloco.storage import locations
+from decoupled_diloco.storage.locations import read_if_exists
 from decoupled_diloco.storage.run_identity import Parent, check_own, uid_at
 from decoupled_diloco.storage.snapshots import (
     MANIFEST,
+    USED_SUFFIX,
     SnapshotName,
     first_term_of_new_line,
     line_of,
-    remove_mark,
-    write_mark,
+    mark_of,
 )
 from decoupled_diloco.storage.store_format import record_name
 from decoupled_diloco.v1.admin_pb2_grpc import AdminServiceStub
@@ -64,12 +65,16 @@ from synchronizer_server.store.curves import restore_curves
 from synchronizer_server.store.cut import Cut
 from synchronizer_server.store.disk import DiskStore
 from synchronizer_server.store.envelope import decode_record
-from synchronizer_server.store.files import read_if_exists
 from synchronizer_server.store.identity import StoreIdentity
 from synchronizer_server.store.paths import SNAPSHOTS, StorePaths
 from synchronizer_server.store.positions import Positions, ShardPosition
 from synchronizer_server.store.remote_snapshots import RemoteSnapshots
-from synchronizer_server.store.snapshots import STAGING, DiskSnapshots
+from synchronizer_server.store.snapshots import (
+    STAGING,
+    complete_snapshots,
+    remove_mark,
+    write_mark,
+)
 from synchronizer_server.store.stored_settings import newest_record
 
 logger = logging.getLogger(__name__)
@@ -416,7 +421,9 @@ def restore_stores(
         if url is not None:
             for run_uid in filter(None, map(uid_at, paths)):
                 check_own(url / str(manifest.name), run_uid)
-            stack.enter_context(_downloaded(RemoteSnapshots(url), manifest.name, staging))
+            shutil.rmtree(staging, ignore_errors=True)
+            stack.callback(shutil.rmtree, staging, ignore_errors=True)
+            RemoteSnapshots(url).download(manifest.name, staging)
         # A store that lags has discarded less, but must continue at the same sample.
         ends = [_newest_in(store, manifest) for store in stores]
         result, *_ = [
@@ -429,17 +436,19 @@ def restore_stores(
     if highest_term and line_of(term) == line_of(highest_term):
         for own in [snapshots] if snapshots else [path / SNAPSHOTS for path in paths]:
             _mark_discarded(own, manifest.name, line_of(term))
-    _snapshots_at(location).mark_unused(manifest.name)
+    # The learners may resume from their checkpoints in the snapshot once more.
+    restored = location / str(manifest.name)
+    locations.remove(restored / x for x in locations.names_in(restored) if x.endswith(USED_SUFFIX))
     return _add_newer_snapshots(result, complete_snapshots(location))
 
 
 def _mark_discarded(location: Path | Url, restored: SnapshotName, line: int) -> None:
     """Marks all snapshots after the restored one as discarded, and unmarks the restored one."""
     try:
-        remove_mark(location / str(restored), line)
+        remove_mark(mark_of(location / str(restored), line))
         for name in (manifest.name for manifest in complete_snapshots(location)):
             if name.line <= line and (name > restored or name.global_step > restored.global_step):
-                write_mark(location / str(name), line)
+                write_mark(mark_of(location / str(name), line))
     except DilocoError as error:  # The stores have gone back, so the restore itself holds.
         logger.warning("the discarded snapshots could not be marked: %s", error.message)
 
@@ -462,11 +471,6 @@ def _going_back(manifests: list[Manifest], newest: SnapshotName) -> list[Manifes
     return manifests if all(x.is_discarded(newest.line) for x in others) else others
 
 
-def complete_snapshots(location: Path | Url) -> list[Manifest]:
-    """Returns the complete snapshots in a folder or under a URL, oldest first."""
-    return _snapshots_at(location).complete()
-
-
 def delete_snapshot(location: Path | Url, name: SnapshotName) -> None:
     """Removes a complete snapshot of any kind from a folder or URL of snapshots.
 
@@ -480,12 +484,6 @@ def delete_snapshot(location: Path | Url, name: SnapshotName) -> None:
     with storage_errors(folder := location / str(name)):
         (folder / MANIFEST).unlink()  # First, so that an interruption leaves no damaged snapshot.
         shutil.rmtree(folder)
-
-
-def _snapshots_at(location: Path | Url) -> DiskSnapshots | RemoteSnapshots:
-    if isinstance(location, Url):
-        return RemoteSnapshots(location)
-    return DiskSnapshots(StorePaths(location.parent, 0, location))
 
 
 def was_restored(path: Path, snapshots: Path | Url | None, name: SnapshotName) -> bool:
@@ -502,24 +500,13 @@ def was_restored(path: Path, snapshots: Path | Url | None, name: SnapshotName) -
     newest = max((x.name for x in complete_snapshots(location)), default=name)
     if newest.term <= max(name.term, position.term):
         return False
-    file = location / str(newest) / record_name(newest.global_step)
-    data = objects.read(file) if isinstance(file, Url) else read_if_exists(file)
+    data = read_if_exists(location / str(newest) / record_name(newest.global_step))
     return _descends_from(decode_record(data or b"").record, name)
 
 
 def _descends_from(record: RoundRecord | None, name: SnapshotName) -> bool:
     went_back = None if record is None else record.data.went_back
     return went_back is not None and went_back.snapshot == str(name)
-
-
-@contextlib.contextmanager
-def _downloaded(remote: RemoteSnapshots, name: SnapshotName, staging: Path) -> Iterator[None]:
-    try:
-        shutil.rmtree(staging, ignore_errors=True)
-        remote.download(name, staging)
-        yield
-    finally:
-        shutil.rmtree(staging, ignore_errors=True)
 
 
 def _num_to_skip(skip_data: str, cut: RoundRecord, newest: RoundRecord | None) -> int | None:

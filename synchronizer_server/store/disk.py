@@ -50,6 +50,7 @@ from decoupled_diloco.storage.buffer_sets import BufferSet
 from decoupled_diloco.storage.curve_files import encode_curves, read_curve_files
 from decoupled_diloco.storage.cuts import StoredCut
 from decoupled_diloco.storage.fragment_files import LogEntry
+from decoupled_diloco.storage.locations import read_if_exists
 from decoupled_diloco.storage.range_files import WHOLE, Position, RangeFile
 from decoupled_diloco.storage.records import DAMAGE, read_file
 from decoupled_diloco.storage.snapshots import SnapshotName, pending_restore
@@ -83,7 +84,6 @@ from synchronizer_server.store.envelope import (
 from synchronizer_server.store.files import (
     WriterLock,
     make_directory,
-    read_if_exists,
     replacing,
     sync_all,
     sync_path,

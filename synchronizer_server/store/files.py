@@ -1,4 +1,7 @@
-"""Crash-safe file operations: atomic writes and the single writer's lock."""
+"""Crash-safe file operations: atomic writes and the single writer's lock.
+
+Those that take a `Location` also write to object storage, where every write is atomic and durable.
+"""
 
 import contextlib
 import os
@@ -11,8 +14,11 @@ from typing import Final
 from decoupled_diloco import presence
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.files import make_private_folder, storage_errors
+from decoupled_diloco.storage import objects
 from decoupled_diloco.storage.fragment_files import BLOCK_BYTES, LogEntry, checksum_of
+from decoupled_diloco.storage.locations import Location
 from decoupled_diloco.storage.range_files import RangeFile, read_facts
+from decoupled_diloco.values.urls import Url
 from synchronizer_server.store.volume import Pause, volume_of
 
 TEMPORARY_SUFFIX: Final = ".tmp"
@@ -24,7 +30,7 @@ _BLOCK_BYTES: Final = 1 << 20
 
 
 def write_atomic(
-    path: Path, *parts: bytes | memoryview, sync: bool, pause: Pause | None = None
+    path: Location, *parts: bytes | memoryview, sync: bool, pause: Pause | None = None
 ) -> None:
     """Writes a whole file under a temporary name, then renames it.
 
@@ -38,14 +44,14 @@ def write_atomic(
     write_blocks(path, parts, sync=sync, num_bytes=sum(map(len, parts)), pause=pause)
 
 
-def write_durably(path: Path, *parts: bytes | memoryview) -> None:
+def write_durably(path: Location, *parts: bytes | memoryview) -> None:
     """Like `write_atomic`, and the file then survives a power cut."""
     write_atomic(path, *parts, sync=True)
     sync_path(path.parent)
 
 
 def write_blocks(
-    path: Path,
+    path: Location,
     parts: Iterable[bytes | memoryview],
     *,
     sync: bool,
@@ -53,6 +59,9 @@ def write_blocks(
     pause: Pause | None = None,
 ) -> None:
     """Like `write_atomic`, for parts that come one at a time. ``num_bytes`` is their sum."""
+    if isinstance(path, Url):
+        objects.write(path, parts)
+        return
     with _temporary(path, num_bytes) as temporary:
         volume_of(path).write(temporary, parts, sync=sync, num_bytes=num_bytes, pause=pause)
         temporary.replace(path)
@@ -122,14 +131,15 @@ def _temporary(path: Path, num_bytes: int) -> Iterator[Path]:
             raise
 
 
-def sync_path(path: Path) -> None:
+def sync_path(path: Location) -> None:
     """Fsyncs a file or a directory.
 
     Raises:
         DilocoError: as ``storage_errors``.
     """
-    with storage_errors(path):
-        volume_of(path).sync(path)
+    if isinstance(path, Path):
+        with storage_errors(path):
+            volume_of(path).sync(path)
 
 
 def sync_all(paths: set[Path]) -> None:
@@ -152,19 +162,6 @@ def make_directory(path: Path) -> None:
     # Even if it exists, because its creator may have crashed before the fsync.
     for directory in {path, *missing}:
         sync_path(directory.parent)
-
-
-def read_if_exists(path: Path) -> bytes | None:
-    """Returns the contents, or None when there is no such file.
-
-    Raises:
-        DilocoError: ``STORAGE_FAILED``.
-    """
-    with storage_errors(path):
-        try:
-            return path.read_bytes()
-        except FileNotFoundError:
-            return None
 
 
 class WriterLock:

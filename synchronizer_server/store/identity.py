@@ -7,13 +7,9 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.storage.locations import read_if_exists
 from decoupled_diloco.values.counts import MAX_COUNT
-from synchronizer_server.store.files import (
-    FileContents,
-    make_directory,
-    read_if_exists,
-    write_durably,
-)
+from synchronizer_server.store.files import FileContents, make_directory, write_durably
 
 _ID: Final = re.compile(r"[0-9a-f]{16}")
 

@@ -16,18 +16,23 @@ from decoupled_diloco.storage import objects
 from decoupled_diloco.storage.run_identity import check_own, uid_at
 from decoupled_diloco.storage.snapshots import (
     MANIFEST,
-    USED_SUFFIX,
     SnapshotName,
     download_cut,
-    names_among,
-    remove_mark,
+    mark_of,
 )
 from decoupled_diloco.values.urls import Url
 from synchronizer_server.store.base import Manifest
 from synchronizer_server.store.envelope import encode_manifest
 from synchronizer_server.store.files import make_directory
 from synchronizer_server.store.paths import listing
-from synchronizer_server.store.snapshots import check_written, manifest_in, mark_periodic, retained
+from synchronizer_server.store.snapshots import (
+    check_written,
+    complete_snapshots,
+    mark_periodic,
+    remove_mark,
+    retained,
+    snapshot_names,
+)
 
 logger = logging.getLogger(__name__)
 
@@ -48,7 +53,7 @@ class RemoteSnapshots:
         Raises:
             UsageError: RUN_MISMATCH if a snapshot belongs to another run.
         """
-        found = [x for name in self._names() if (x := self._manifest(name)) is not None]
+        found = complete_snapshots(self.url)
         for manifest in found:
             if run_id not in (None, manifest.run_id):
                 raise UsageError(
@@ -80,7 +85,7 @@ class RemoteSnapshots:
         """
         others = [x for x in self.complete(run_id, staging / str(name)) if x.name != name]
         objects.remove([self.url / str(name) / MANIFEST])  # A store's backup may repeat a name.
-        remove_mark(self.url / str(name), name.line)
+        remove_mark(mark_of(self.url / str(name), name.line))
         return others
 
     def upload(
@@ -117,7 +122,7 @@ class RemoteSnapshots:
         objects.write(folder / MANIFEST, [encode_manifest(manifest)])
         kept = retained([*others, manifest], keep, source)
         try:
-            for old in self._names():
+            for old in snapshot_names(self.url):
                 # An incomplete snapshot with a later name may be another leader's upload.
                 if old < name and old.line == name.line and old not in kept:
                     self.drop(old)
@@ -145,19 +150,6 @@ class RemoteSnapshots:
         make_directory(target := snapshots / str(name))
         with storage_errors(target):
             download_cut(self.url / str(name), target, with_ranges=False)
-
-    def mark_unused(self, name: SnapshotName) -> None:
-        """Lets the learners resume from their checkpoints in a snapshot once more."""
-        folder = self.url / str(name)
-        objects.remove(folder / x for x in objects.sizes(folder) if x.endswith(USED_SUFFIX))
-
-    def _names(self) -> list[SnapshotName]:
-        return names_among(objects.folders(self.url))
-
-    def _manifest(self, name: SnapshotName) -> Manifest | None:
-        folder = self.url / str(name)
-        url = folder / MANIFEST
-        return manifest_in(folder, objects.read(url) if objects.exists(url) else None)
 
 
 def _until(stop: threading.Event, path: Path) -> Iterator[bytes]:

@@ -14,11 +14,11 @@ from decoupled_diloco.recipes import (
     has_usual_interval,
 )
 from decoupled_diloco.settings import RunSettings
+from decoupled_diloco.storage.locations import read_if_exists
 from decoupled_diloco.storage.store_format import described_tensors
 from synchronizer_server.compat.stores import FORMER_VALUES
 from synchronizer_server.store.base import RunDescription
 from synchronizer_server.store.envelope import decode_run
-from synchronizer_server.store.files import read_if_exists
 from synchronizer_server.store.paths import StorePaths
 from synchronizer_server.store.remembering import remembering_last
 

@@ -11,14 +11,9 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from decoupled_diloco.errors import DilocoError
+from decoupled_diloco.storage.locations import read_if_exists
 from synchronizer_server.runner import Runner
-from synchronizer_server.store.files import (
-    FileContents,
-    WriterLock,
-    holds,
-    read_if_exists,
-    write_durably,
-)
+from synchronizer_server.store.files import FileContents, WriterLock, holds, write_durably
 
 logger = logging.getLogger(__name__)
 

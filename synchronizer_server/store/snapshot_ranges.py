@@ -17,7 +17,8 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.files import storage_errors
 from decoupled_diloco.layout import Layout, Range, Share, ranges_of
 from decoupled_diloco.outer import FragmentState
-from decoupled_diloco.storage import objects
+from decoupled_diloco.storage import locations, objects
+from decoupled_diloco.storage.locations import read_if_exists
 from decoupled_diloco.storage.range_files import RangeFile, RangeFiles, apply_file, using
 from decoupled_diloco.storage.snapshots import MANIFEST
 from decoupled_diloco.storage.store_format import (
@@ -29,7 +30,7 @@ from decoupled_diloco.storage.store_format import (
 from decoupled_diloco.values.urls import Url
 from decoupled_diloco.values.versions import Version
 from synchronizer_server.store.envelope import Envelope, decode_run
-from synchronizer_server.store.files import check_range_file, read_if_exists, write_durably
+from synchronizer_server.store.files import check_range_file, write_durably
 
 _TOKEN: Final = re.compile(r"[0-9a-f]{16}")
 
@@ -71,26 +72,18 @@ class SnapshotRanges:
 
     def unmark(self, token: str) -> None:
         """Removes a marker."""
-        if isinstance(path := self.folder / _marker(token), Url):
-            objects.remove([path])
-        else:
-            with storage_errors(path):
-                path.unlink(missing_ok=True)
+        locations.remove([self.folder / _marker(token)])
 
     def find(self, token: str = "") -> None:
         """Raises unless this process sees the marker, or without a token the complete snapshot."""
-        path = self.folder / (_marker(token) if token else MANIFEST)
-        if not (objects.exists(path) if isinstance(path, Url) else read_if_exists(path)):
+        if not read_if_exists(self.folder / (_marker(token) if token else MANIFEST)):
             raise DilocoError(Reason.SNAPSHOT_NOT_FOUND, f"the snapshot is not at {self.folder}")
 
     # -- ranges -----------------------------------------------------------------------------------
 
     def write(self, name: str, parts: Sequence[Payload]) -> None:
         """Writes a whole file durably."""
-        if isinstance(path := self.folder / name, Url):
-            objects.write(path, parts)
-        else:
-            write_durably(path, *parts)
+        write_durably(self.folder / name, *parts)
 
     def read(self, layout: Layout, fragment: int, version: Version, wanted: Range) -> FragmentState:
         """Returns the state of any range of a fragment, from the files that overlap it.

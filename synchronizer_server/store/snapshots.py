@@ -36,20 +36,19 @@ from decoupled_diloco import presence
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, reach
 from decoupled_diloco.files import storage_errors
-from decoupled_diloco.storage import objects
+from decoupled_diloco.storage import locations, objects
 from decoupled_diloco.storage.buffer_sets import BufferSet
 from decoupled_diloco.storage.cuts import StoredCut
+from decoupled_diloco.storage.locations import Location, read_if_exists
 from decoupled_diloco.storage.records import read_file
 from decoupled_diloco.storage.run_identity import check_own, is_foreign, uid_at
 from decoupled_diloco.storage.snapshots import (
     MANIFEST,
-    MARK_SUFFIX,
-    USED_SUFFIX,
     SnapshotName,
     line_of,
+    mark_of,
     names_among,
     read_marks,
-    remove_mark,
 )
 from decoupled_diloco.storage.store_format import (
     BUFFERS_FILE,
@@ -72,7 +71,6 @@ from synchronizer_server.store.envelope import (
 from synchronizer_server.store.files import (
     TEMPORARY_SUFFIX,
     make_directory,
-    read_if_exists,
     sync_path,
     write_blocks,
     write_durably,
@@ -127,7 +125,7 @@ class DiskSnapshots:
         name = SnapshotName(cut.record.term, cut.record.global_step)
         directory = self.directory(name)
         make_directory(directory)
-        remove_mark(directory, name.line)  # A store's backup may repeat a name.
+        remove_mark(mark_of(directory, name.line))  # A store's backup may repeat a name.
         free = volume_of(directory).free_bytes(directory)
         is_short = free is not None and free < 2 * _size_of_log(cut)
         put = link_or_copy if is_short or self._is_staging or self._is_rescue(name) else _copy
@@ -276,7 +274,7 @@ class DiskSnapshots:
         name = SnapshotName(record.term, record.global_step)
         directory = self.directory(name)
         # The run leaves these rounds, so `latest` must pass over them.
-        write_durably(directory / f"line-{name.line}{MARK_SUFFIX}", b"")
+        write_durably(mark_of(directory, name.line), b"")
         if not self._is_complete(name):
             manifest = _manifest_without_learners(record, "only the hub's rounds were rescued")
             write_durably(directory / MANIFEST, encode_manifest(manifest))
@@ -301,7 +299,9 @@ class DiskSnapshots:
 
     def unfinished_rescues(self) -> list[Envelope]:
         """Returns the records of the rescues that still lack their shards' files."""
-        names = (name for name in self._names() if not self._is_complete(name))
+        names = (
+            name for name in snapshot_names(self._paths.snapshots) if not self._is_complete(name)
+        )
         folders = (self.directory(name) for name in names if self._is_rescue(name))
         return [_record_in(folder) for folder in folders if presence.exists(_record_path(folder))]
 
@@ -314,14 +314,8 @@ class DiskSnapshots:
     # -- reading ----------------------------------------------------------------------------------
 
     def complete(self) -> list[Manifest]:
-        """Returns the complete snapshots, oldest first. A damaged manifest is logged and skipped.
-
-        Raises:
-            DilocoError: ``STORAGE_FAILED``.
-        """
-        folders = map(self.directory, self._names())
-        found = (manifest_in(folder, read_if_exists(folder / MANIFEST)) for folder in folders)
-        return [manifest for manifest in found if manifest is not None]
+        """See `complete_snapshots`."""
+        return complete_snapshots(self._paths.snapshots)
 
     def read(self, name: SnapshotName, run_id: str) -> tuple[Envelope, StoredCut]:
         """Reads the cut of a complete snapshot, every byte checked.
@@ -363,12 +357,6 @@ class DiskSnapshots:
             ) from error
         return envelope, fragments
 
-    def mark_unused(self, name: SnapshotName) -> None:
-        """Lets the learners resume from their checkpoints in a snapshot once more."""
-        for marker in self.directory(name).glob(f"*{USED_SUFFIX}"):
-            with storage_errors(marker):
-                marker.unlink(missing_ok=True)
-
     def put_back_run(self, name: SnapshotName) -> None:
         """Gives an empty store a snapshot's description. Raises DISK_FULL or STORAGE_FAILED."""
         if not presence.exists(self._paths.run):
@@ -379,16 +367,10 @@ class DiskSnapshots:
         """Returns the folder of a snapshot."""
         return self._paths.snapshots / str(name)
 
-    def _names(self) -> list[SnapshotName]:
-        """Returns the names of all snapshots, complete or not, oldest first."""
-        if not presence.is_dir(self._paths.snapshots):
-            return []
-        return names_among(path.name for path in listing(self._paths.snapshots))
-
     def _own_names(self) -> list[SnapshotName]:
-        """Like `_names`, without the snapshots that another copy of the run has written."""
+        """Like `snapshot_names`, without the snapshots that another copy of the run has written."""
         line = line_of(max((term for term, _ in self._paths.terms()), default=0))
-        return [name for name in self._names() if name.line == line]
+        return [name for name in snapshot_names(self._paths.snapshots) if name.line == line]
 
     def _remove_all(self, names: Iterable[SnapshotName]) -> None:
         for name in list(names):
@@ -409,36 +391,59 @@ def _manifest_without_learners(record: RoundRecord, why: str) -> Manifest:
     )
 
 
-def manifest_in(folder: Path | Url, data: bytes | None) -> Manifest | None:
-    """Decodes a snapshot's manifest; None if it is missing, another's, or damaged and logged."""
-    try:
-        manifest = None if data is None else decode_manifest(data)
-    except DilocoError as error:
-        logger.warning("snapshot %s cannot be used: %s", folder.name, error.message)
-        return None
-    if manifest is None or str(manifest.name) != folder.name:
-        return None
-    mark = folder / _PERIODIC
-    is_periodic = objects.exists(mark) if isinstance(mark, Url) else presence.exists(mark)
-    return dataclasses.replace(
-        manifest, discarded_by=read_marks(folder), is_permanent=not is_periodic
-    )
+# -- snapshots on a disk or in object storage. These raise the errors of that storage. ------------
 
 
-def mark_periodic(folder: Path | Url, *, is_periodic: bool) -> None:
-    """Records whether the snapshot in a folder may be pruned. Raises the errors of its storage."""
-    mark = folder / _PERIODIC
+def snapshot_names(location: Location) -> list[SnapshotName]:
+    """Returns the names of all snapshots in a folder, complete or not, oldest first."""
+    is_missing = isinstance(location, Path) and not presence.is_dir(location)
+    return [] if is_missing else names_among(locations.folders_in(location))
+
+
+def complete_snapshots(location: Location) -> list[Manifest]:
+    """Returns the complete snapshots, oldest first. A damaged manifest is logged and skipped."""
+    found = []
+    for name in snapshot_names(location):
+        folder = location / str(name)
+        if (data := read_if_exists(folder / MANIFEST)) is None:
+            continue
+        try:
+            manifest = decode_manifest(data)
+        except DilocoError as error:
+            logger.warning("snapshot %s cannot be used: %s", name, error.message)
+            continue
+        if manifest.name == name:
+            is_permanent = not locations.exists(folder / _PERIODIC)
+            marks = read_marks(folder)
+            found.append(
+                dataclasses.replace(manifest, discarded_by=marks, is_permanent=is_permanent)
+            )
+    return found
+
+
+def mark_periodic(folder: Location, *, is_periodic: bool) -> None:
+    """Records whether the snapshot in a folder may be pruned."""
+    if is_periodic:
+        write_durably(folder / _PERIODIC, b"")
+    else:
+        remove_mark(folder / _PERIODIC)
+
+
+def write_mark(mark: Location) -> None:
+    """Creates an empty file durably. Several restores may do so at once."""
     if isinstance(mark, Url):
-        if is_periodic:
-            objects.write(mark, [b""])
-        elif objects.exists(mark):
-            objects.remove([mark])
-    elif is_periodic:
-        write_durably(mark, b"")
-    elif presence.exists(mark):
-        with storage_errors(mark):
-            mark.unlink()
-            sync_path(mark.parent)
+        objects.write(mark, [b""])
+        return
+    with storage_errors(mark, "writing"):
+        mark.touch()
+    sync_path(mark.parent)
+
+
+def remove_mark(mark: Location) -> None:
+    """Removes a file durably. Without such a file, it needs no permission to write."""
+    if locations.exists(mark):
+        locations.remove([mark])
+        sync_path(mark.parent)
 
 
 def retained(

@@ -18,16 +18,13 @@ from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.outer_registry import MissingOptimizerError
 from decoupled_diloco.recipes import CLASSIC, has_usual_interval
 from decoupled_diloco.settings import RunSettings
+from decoupled_diloco.storage.locations import read_if_exists
 from decoupled_diloco.storage.run_identity import parent_of
 from synchronizer_server.compat.stores import required_settings
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.store.base import RunDescription
 from synchronizer_server.store.envelope import decode_record
-from synchronizer_server.store.files import (
-    FileContents,
-    read_if_exists,
-    write_durably,
-)
+from synchronizer_server.store.files import FileContents, write_durably
 from synchronizer_server.store.paths import StorePaths
 from synchronizer_server.store.run_layout import (
     DATA_MODE_KEY,

@@ -18,7 +18,8 @@ import pytest
 
 from benchmarks.harness.polling import until
 from synchronizer_server.node.branch import branch_stores
-from synchronizer_server.node.restore import complete_snapshots, restore_store
+from synchronizer_server.node.restore import restore_store
+from synchronizer_server.store.snapshots import complete_snapshots
 from tests.support.learner import ordinary_scripts as scripts
 from tests.support.learner.learner_kit import make_settings
 from tests.support.learner.ordinary_scripts import NUM_STEPS, ORDERS, Learner, Plain, Recipe

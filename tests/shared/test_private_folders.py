@@ -8,8 +8,8 @@ import sys
 import pytest
 
 from decoupled_diloco.files import make_private_folder
+from decoupled_diloco.storage.locations import make_parent
 from diloco_fleet.local.prepare import new_run
-from learner_client.checkpoint.locations import make_parent
 from synchronizer_server.store.files import make_directory
 
 

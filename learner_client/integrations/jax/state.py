@@ -17,7 +17,7 @@ import torch
 from torch import nn
 
 from decoupled_diloco.errors import Reason, UsageError
-from learner_client.checkpoint.locations import Location
+from decoupled_diloco.storage.locations import Location
 from learner_client.checkpoint.outline import Tensors
 from learner_client.checkpoint.registry import Extent, Registry
 from learner_client.checkpoint.stateful import Stateful

@@ -17,7 +17,7 @@ from learner_client.integrations.loading import FleetBatchSampler, Source
 from synchronizer_server.leader.data_leases import sources_for_learners
 from synchronizer_server.leader.status import status_message
 from synchronizer_server.node.branch import branch_stores
-from synchronizer_server.node.restore import complete_snapshots
+from synchronizer_server.store.snapshots import complete_snapshots
 from tests.support.learner.launched_script import Script
 from tests.support.learner.learner_kit import descend
 from tests.support.learner.reading_site import LEASES, LENGTH, Site, hub_in, restore

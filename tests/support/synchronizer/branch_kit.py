@@ -4,7 +4,7 @@ import contextlib
 
 from decoupled_diloco.storage.run_identity import UID_KEY
 from synchronizer_server.core.events import SnapshotWanted
-from synchronizer_server.node.restore import complete_snapshots
+from synchronizer_server.store.snapshots import complete_snapshots
 from tests.support.learner.learner_kit import make_settings
 from tests.support.learner.published_kit import StoredRun, tied_model
 

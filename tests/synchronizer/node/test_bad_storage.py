@@ -14,8 +14,9 @@ from decoupled_diloco.storage.buffer_sets import BufferSet
 from decoupled_diloco.values.urls import Url
 from decoupled_diloco.values.versions import digest_of
 from diloco_fleet.chaos.process.disks import end_hang, hang
-from synchronizer_server.node.restore import complete_snapshots, restore_store
+from synchronizer_server.node.restore import restore_store
 from synchronizer_server.store import scrubbing
+from synchronizer_server.store.snapshots import complete_snapshots
 from synchronizer_server.tape.reader import Tape
 from synchronizer_server.tape.recording import TapeWriter
 from tests.support.synchronizer.redis_server import running_redis

@@ -16,8 +16,8 @@ from diloco_fleet.commands import promote, status
 from diloco_fleet.local.plan import free_ports
 from learner_client import Learner, load_published
 from synchronizer_server.cli import cli
-from synchronizer_server.node.restore import complete_snapshots
 from synchronizer_server.store.paths import StorePaths
+from synchronizer_server.store.snapshots import complete_snapshots
 from tests.support.synchronizer.fake_learner import KEY
 from tests.support.synchronizer.redis_server import find_redis_server, running_command
 from tests.support.synchronizer.served_process import Served

@@ -8,7 +8,7 @@ import pytest
 from decoupled_diloco.errors import UsageError
 from diloco_fleet.chaos.process import disks
 from diloco_fleet.chaos.scenario import Fault, FaultKind
-from synchronizer_server.node.restore import complete_snapshots
+from synchronizer_server.store.snapshots import complete_snapshots
 
 
 @pytest.mark.parametrize(

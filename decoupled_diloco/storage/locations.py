@@ -1,7 +1,7 @@
 """File operations that work alike on a disk and in object storage. All raise ``DilocoError``."""
 
 import contextlib
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from decoupled_diloco import presence
@@ -14,7 +14,7 @@ Location = Path | Url
 
 def parent_of(location: Location) -> Location:
     """Returns the folder of a file."""
-    return location.parent if isinstance(location, Path) else Url(location.text.rpartition("/")[0])
+    return location.parent
 
 
 def with_ending(location: Location, ending: str) -> Location:
@@ -30,13 +30,18 @@ def exists(location: Location) -> bool:
         return presence.is_file(location)
 
 
-def files_in(folder: Location) -> list[Location]:
-    """Returns a folder's files, or none if it does not exist."""
+def names_in(folder: Location) -> list[str]:
+    """Returns the names of a folder's files, or none if it does not exist."""
     if isinstance(folder, Url):
-        return [folder / name for name in objects.sizes(folder)]
+        return list(objects.sizes(folder))
     with storage_errors(folder, "listing"), contextlib.suppress(FileNotFoundError):
-        return list(folder.iterdir())
+        return [path.name for path in folder.iterdir()]
     return []
+
+
+def files_in(folder: Location) -> list[Location]:
+    """Like `names_in`, with whole locations."""
+    return [folder / name for name in names_in(folder)]
 
 
 def folders_in(folder: Location) -> list[str]:
@@ -52,6 +57,24 @@ def make_parent(location: Location) -> None:
     if isinstance(location, Path):
         with storage_errors(location, "writing"):
             make_private_folder(location.parent)
+
+
+def read_if_exists(location: Location) -> bytes | None:
+    """Returns the contents of a small file, or None if there is none."""
+    if isinstance(location, Url):
+        return objects.read(location) if objects.exists(location) else None
+    with storage_errors(location), contextlib.suppress(FileNotFoundError):
+        return location.read_bytes()
+    return None
+
+
+def read_blocks(location: Location) -> Iterator[bytes]:
+    """Yields the contents of a file."""
+    if isinstance(location, Url):
+        yield from objects.read_blocks(location)
+    else:
+        with storage_errors(location):
+            yield from objects.blocks_of(location)
 
 
 def read_start(location: Location, num_bytes: int) -> bytes:
