@@ -12,7 +12,6 @@ import signal
 import time
 from collections.abc import Awaitable, Sequence
 from functools import partial
-from pathlib import Path
 from typing import Final
 
 import click
@@ -152,7 +151,13 @@ class Server:
     async def _open_and_serve(self) -> int:
         settings = self._settings
         self._check_addresses()
-        snapshots, uploads = await self._open_snapshots()
+        await self._snapshot_folder.check_at_start(has_peers=bool(settings.peers))
+        snapshots = settings.snapshots
+        uploads = None
+        if isinstance(snapshots, Url):  # The store pins them in a folder, from which they go there.
+            staging = settings.store / STAGING
+            uploads = SnapshotUploads(RemoteSnapshots(snapshots), staging, self._upload_runner)
+            snapshots = staging
         _prepare_process(settings, self._run)
         membership, lease_store = self._open_membership()
         store = DiskStore(
@@ -167,6 +172,12 @@ class Server:
         store_runner = self._store_runner
         scrubber = Scrubber(
             store.checks, reader=self._check_runner, writer=store_runner, report=self._report_damage
+        )
+        tape_options = TapeOptions(
+            folder=settings.tape_dir or settings.store / "tape",
+            max_bytes=settings.tape_max_mb << 20,
+            is_full=settings.tape == "full",
+            platform=this_platform(),
         )
         resources = Resources(
             store=store,
@@ -190,7 +201,7 @@ class Server:
             scrub=scrubber.scrub,
             num_loaded=lambda: store.num_loaded + (shards.num_loaded if shards else 0),
             store_hang=self._store_watch.describe_hang,
-            tape_options=_tape_options(settings),
+            tape_options=None if settings.tape == "off" else tape_options,
             record_settings=lambda: store.originals.update(
                 record_settings(settings.store, self._run)
             ),
@@ -204,7 +215,13 @@ class Server:
             election = None if lease_store is None else self._election(lease_store, resources)
             return await self._serve(resources, election, scrubber)
         finally:
-            self._close_runners(resources)
+            resources.tensors_runner.close()
+            resources.store_runner.close()
+            self._replication_runner.close()
+            self._snapshot_runner.close(WAIT_S)
+            self._upload_runner.close(WAIT_S)
+            self._digest_runner.close()
+            self._check_runner.close()
             store.close()
             await membership.aclose()
 
@@ -229,15 +246,6 @@ class Server:
                 settings.http_address, insecure=self._is_page_open, instead=INSECURE_HTTP_HINT
             )
 
-    def _close_runners(self, resources: Resources) -> None:
-        resources.tensors_runner.close()
-        resources.store_runner.close()
-        self._replication_runner.close()
-        self._snapshot_runner.close(WAIT_S)
-        self._upload_runner.close(WAIT_S)
-        self._digest_runner.close()
-        self._check_runner.close()
-
     def _report_damage(self, message: str) -> None:
         """Turns a `Scrubber`'s finding into a warning. Outside a term, only the journal gets it."""
         if (node := self.node) is None:
@@ -255,16 +263,6 @@ class Server:
             RunWarnings(journal, time.monotonic, lambda: global_step).warn(
                 Reason.STORE_CORRUPT, "store", message
             )
-
-    async def _open_snapshots(self) -> tuple[Path | None, SnapshotUploads | None]:
-        """Returns the folder in which the store pins snapshots, and what uploads them."""
-        await self._snapshot_folder.check_at_start(has_peers=bool(self._settings.peers))
-        location = self._settings.snapshots
-        if not isinstance(location, Url):
-            return location, None
-        remote = RemoteSnapshots(location)
-        staging = self._settings.store / STAGING
-        return staging, SnapshotUploads(remote, staging, self._upload_runner)
 
     def _shards(self, store: DiskStore, runner: Runner) -> Shards | None:
         if not (addresses := self._settings.shards):
@@ -507,14 +505,3 @@ def _prepare_process(settings: ServerSettings, run: RunSettings | None = None) -
     use_threads(threads_for(settings.threads, run) if run else settings.threads or 1)
     backend.load()
     linalg.load()
-
-
-def _tape_options(settings: ServerSettings) -> TapeOptions | None:
-    if settings.tape == "off":
-        return None
-    return TapeOptions(
-        folder=settings.tape_dir or settings.store / "tape",
-        max_bytes=settings.tape_max_mb << 20,
-        is_full=settings.tape == "full",
-        platform=this_platform(),
-    )

@@ -198,7 +198,7 @@ class ShardedFragments(Fragments):
         self._log_change("", f"all {len(self._shards)} shards serve", logging.INFO)
         self._term.handle(ev.ShardsChanged(problem=""))
         if self._term.replicas is not None:
-            self._term.replicas.barrier.impaired("shards", is_impaired=False)
+            self._term.replicas.impaired("shards", is_impaired=False)
 
     async def _check_peers(self, group: Group) -> None:
         """Finds out whether the shards reach each other, before a group's first round.
@@ -236,7 +236,7 @@ class ShardedFragments(Fragments):
                 self._settle(round_.global_step, is_logged=False)
                 self._term.handle(ev.SumLost(global_step=round_.global_step))
         if (replicas := self._term.replicas) is not None:
-            replicas.barrier.impaired("shards", is_impaired=True)
+            replicas.impaired("shards", is_impaired=True)
             if replicas.can_hand_over or error.reason in LOST:
                 self.must_step_down.set()
 

@@ -4,10 +4,10 @@ import dataclasses
 import logging
 import secrets
 from collections.abc import Awaitable, Callable
+from functools import partial
 
 from decoupled_diloco.codecs import check_codecs
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
-from decoupled_diloco.layout import Layout
 from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.rpc.claims import Claim
 from decoupled_diloco.settings import RunSettings
@@ -15,7 +15,7 @@ from decoupled_diloco.storage.run_identity import inherited_tokens, parent_of, u
 from decoupled_diloco.storage.snapshots import SnapshotName
 from decoupled_diloco.telemetry.journal import Journal
 from synchronizer_server.core.records import RoundRecord
-from synchronizer_server.core.state import Restored, after_failover
+from synchronizer_server.core.state import after_failover
 from synchronizer_server.core.synchronizer import SynchronizerCore
 from synchronizer_server.fragments.updates import without_values
 from synchronizer_server.leader.dependencies import AwakeClock, Resources
@@ -27,7 +27,6 @@ from synchronizer_server.replication.replicas import Replicas
 from synchronizer_server.service.switchboard import Leading
 from synchronizer_server.stats.totals import restored_from
 from synchronizer_server.store.cut import Persisted
-from synchronizer_server.store.disk import DiskStore
 from synchronizer_server.store.run_layout import layout_from, settings_for
 from synchronizer_server.tape.recording import TapeSession
 
@@ -65,12 +64,27 @@ async def assemble(
     """
     check_codecs(settings)
     store = resources.store
-    loaded = await _load(resources, settings.run_id, load or store.load)
+    # Off the event loop, which must renew the lease while a large store or layout is read.
+    submit = resources.store_runner.submit
+    loaded = await submit(load or store.load)
+    if loaded is None:
+        await _check_not_lost(resources.membership, settings.run_id)
+    await submit(resources.record_settings)
     layout = restored = None
     if loaded is not None:
-        layout, settings = await _read_run(settings, resources)
-        loaded, restored = await _resume(loaded, settings, resources, claim)
-    claim = claim or _lone_claim(settings, store)
+        description = await submit(store.read_run)
+        layout = await submit(partial(layout_from, description, settings))
+        settings = settings_for(description, settings)
+        record = with_own_data(loaded[0], description, settings)
+        loaded = record, loaded[1]
+        _check_data(record, settings)
+        restored = restored_from(record, await _read_back(resources.membership), settings.quorum)
+        restored = dataclasses.replace(restored, inherited_tokens=inherited_tokens(description))
+        if claim is not None:
+            restored = after_failover(restored, settings)
+    if claim is None:
+        term = 1 + store.highest_term()
+        claim = Claim(run_id=settings.run_id, term=term, leader_id=secrets.token_hex(8))
     clock = AwakeClock(resources.clock)
     num_fragments = 0 if layout is None else layout.num_fragments
     core = SynchronizerCore(
@@ -89,34 +103,16 @@ async def assemble(
     )
     if engine.tape_options is not None:
         engine.tape = TapeSession(engine.tape_options, core.state, restored, engine.store_runner)
-    await _open_term(engine, loaded)
+    await submit(partial(_begin_term, engine, loaded))
+    _start(engine, loaded)
+    await engine.buffers.load()
+    engine.positions.save_soon()
+    engine.curves.save_soon()
     if before_serving is not None:
         await before_serving()
     if loaded is not None:
         await engine.rounds.mark_seeded()  # Redis may have been down when the run was seeded
     return Leading(engine, _join_handler(engine))
-
-
-async def _read_run(settings: RunSettings, resources: Resources) -> tuple[Layout, RunSettings]:
-    """Returns the stored run's layout, and the settings with which it continues."""
-    description = await resources.store_runner.submit(resources.store.read_run)
-    # Off the event loop, which must renew the lease while a large layout is built.
-    layout = await resources.store_runner.submit(lambda: layout_from(description, settings))
-    return layout, settings_for(description, settings)
-
-
-async def _resume(
-    loaded: Loaded, settings: RunSettings, resources: Resources, claim: Claim | None
-) -> tuple[Loaded, Restored]:
-    """Returns the state to resume from, both as loaded and as the core needs it."""
-    description = await resources.store_runner.submit(resources.store.read_run)
-    record = with_own_data(loaded[0], description, settings)
-    _check_data(record, settings)
-    restored = restored_from(record, await _read_back(resources.membership), settings.quorum)
-    restored = dataclasses.replace(restored, inherited_tokens=inherited_tokens(description))
-    if claim is not None:
-        restored = after_failover(restored, settings)
-    return (record, loaded[1]), restored
 
 
 def _join_handler(engine: Engine) -> JoinHandler:
@@ -134,17 +130,6 @@ def _join_handler(engine: Engine) -> JoinHandler:
         origin.branch_tokens = inherited_tokens(description)
     engine.fine_tuning.begin(origin.branch_step)
     return JoinHandler(engine, parent)
-
-
-async def _load(
-    resources: Resources, run_id: str, load: Callable[[], Loaded | None]
-) -> Loaded | None:
-    # Off the loop: a new leader must renew its lease while a large store is read.
-    loaded = await resources.store_runner.submit(load)
-    if loaded is None:
-        await _check_not_lost(resources.membership, run_id)
-    await resources.store_runner.submit(resources.record_settings)
-    return loaded
 
 
 def _begin_term(engine: Engine, loaded: Loaded | None) -> None:
@@ -170,21 +155,7 @@ def _begin_term(engine: Engine, loaded: Loaded | None) -> None:
     engine.curves.load()
     journal.write("start", term=term, global_step=record.global_step, restored=True)
     logger.info("resuming at global step %d, term %d", record.global_step, term)
-
-
-async def _open_term(engine: Engine, loaded: Loaded | None) -> None:
-    """Begins the term in the store, and hands the store's content to the engine."""
-
-    def prepare() -> None:
-        _begin_term(engine, loaded)
-        if engine.layout is not None:
-            engine.rounds.flattening.estimate(engine.layout, engine.settings)
-
-    await engine.store_runner.submit(prepare)
-    _start(engine, loaded)
-    await engine.buffers.load()
-    engine.positions.save_soon()
-    engine.curves.save_soon()
+    engine.rounds.flattening.estimate(engine.layout, engine.settings)
 
 
 def _start(engine: Engine, loaded: Loaded | None) -> None:
@@ -218,12 +189,6 @@ async def _check_not_lost(membership: Membership, run_id: str) -> None:
             f"run {run_id!r} has merged before, but the store is empty: start with the store of "
             "that run, or choose a new run_id",
         )
-
-
-def _lone_claim(settings: RunSettings, store: DiskStore) -> Claim:
-    """Returns the claim of a synchronizer without peers."""
-    term = 1 + store.highest_term()
-    return Claim(run_id=settings.run_id, term=term, leader_id=secrets.token_hex(8))
 
 
 def _check_data(record: RoundRecord, settings: RunSettings) -> None:

@@ -39,7 +39,7 @@ async def wait_for_relief(
     working_at = clock()
     while True:
         await asyncio.sleep(timeout_s / _CHECKS_PER_TIMEOUT)
-        replicas.barrier.impaired("learners", is_impaired=detector.is_cut_off(engine.clock()))
+        replicas.impaired("learners", is_impaired=detector.is_cut_off(engine.clock()))
         stall = detector.check(
             engine.clock(),
             num_elements=_largest_range(engine),

@@ -232,13 +232,23 @@ class Node:
     async def _begin(
         self, claim: Claim | None, election: Election | None, stopping: asyncio.Event
     ) -> Leading:
-        replicas = None if election is None else self._replicas(election)
+        replicas = None
+        if election is not None:
+            replicas = Replicas(
+                self._run,
+                election,
+                store_runner=self.resources.store_runner,
+                clock=self.resources.clock,
+                refusals=self.resources.refusals,
+                shard_addresses=self.resources.shards.addresses if self.resources.shards else (),
+                drops_slow=self._settings.slow_standby == "drop",
+            )
 
         async def before_serving() -> None:
-            if election is not None and replicas is not None:
+            if replicas is not None:
                 # Redis may be down indefinitely, so the wait must be interruptible.
-                await first_of(replicas.barrier.begin(), stopping.wait())
-                if not replicas.barrier.core.begun:
+                await first_of(replicas.begin(), stopping.wait())
+                if not replicas.core.begun:
                     why = "this process was stopped before the term was served"
                     raise DilocoError(Reason.NOT_LEADING, why)
 
@@ -253,18 +263,18 @@ class Node:
             load=None if self._copy is None else self._copy.hand_over,
         )
         engine = assembled.engine
-        if engine.replicas is not None:
-            engine.replicas.barrier.on_hold = lambda reason, detail: engine.handle(
+        if replicas is not None:
+            replicas.on_hold = lambda reason, detail: engine.handle(
                 ev.RoundHeld(reason=reason, detail=detail)
             )
             state = engine.core.state
-            engine.replicas.barrier.is_ending = lambda: state.finished or state.draining
+            replicas.is_ending = lambda: state.finished or state.draining
             page = self._settings.http_address
-            engine.replicas.leader.news = lambda: ReplicaState(
+            replicas.leader.news = lambda: ReplicaState(
                 is_run_complete=state.finished or state.have_passes_ended(engine.clock()),
                 page_port=parse_address(page).port if page else 0,
             )
-            engine.spawn(engine.replicas.run())
+            engine.spawn(replicas.run())
         if engine.tape is not None:
             engine.spawn(engine.tape.run(engine.send_to))
         engine.fragments.start()
@@ -273,17 +283,6 @@ class Node:
         engine.spawn(engine.run_timer())
         engine.spawn(run_heartbeats(engine, self.resources.membership))
         return assembled
-
-    def _replicas(self, election: Election) -> Replicas:
-        return Replicas(
-            self._run,
-            election,
-            store_runner=self.resources.store_runner,
-            clock=self.resources.clock,
-            refusals=self.resources.refusals,
-            shard_addresses=self.resources.shards.addresses if self.resources.shards else (),
-            drops_slow=self._settings.slow_standby == "drop",
-        )
 
     async def _end(self, assembled: Leading, election: Election | None) -> None:
         """Finishes the rounds in flight if this process still leads, then closes all streams."""

@@ -88,7 +88,7 @@ class StandbyCopy:
         core.replica.is_loaded = True
         core.replica.is_intact |= self._resources.store.syncs_every_round
         try:
-            await self._follower.serve(self._follow)
+            await self._follower.fragments.serve(self._follower, self._follow)
         finally:
             # Our term adds rounds that the follower never sees, so its position is outdated.
             core.replica.is_loaded = False
@@ -168,6 +168,9 @@ class StandbyCopy:
     # -- state of the replica --------------------------------------------------------------------
 
     def _new_follower(self) -> Follower:
+        fragments = StandbyFragments()
+        if (shards := self._resources.shards) is not None:
+            fragments = ShardedStandbyFragments(shards, self._run, self._set_shards_problem)
         return Follower(
             self._resources.store,
             self._resources.store_runner,
@@ -180,13 +183,8 @@ class StandbyCopy:
             on_change=self._changed,
             on_notice=self.offers.on_notice,
             opener=self._resources.opener,
-            fragments=self._new_fragments(),
+            fragments=fragments,
         )
-
-    def _new_fragments(self) -> StandbyFragments:
-        if (shards := self._resources.shards) is None:
-            return StandbyFragments()
-        return ShardedStandbyFragments(shards, self._run, self._set_shards_problem)
 
     def _set_shards_problem(self, problem: str) -> None:
         self._election.leadership.core.replica.shards_problem = problem

@@ -18,7 +18,7 @@ import contextlib
 import dataclasses
 import functools
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from typing import Any, Final, cast
 
 import grpc
@@ -103,10 +103,11 @@ _File = BufferSet | Positions | Curves
 _Received = Transfer | _File
 
 
+@dataclasses.dataclass(eq=False, repr=False)
 class Follower:
     """Keeps a store equal to the leader's.
 
-    Args:
+    Attributes:
         store: the standby's store, which the follower uses exclusively.
         runner: runs the store.
         settings: settings of the run; the leader's must be the same.
@@ -118,8 +119,6 @@ class Follower:
         on_notice: called with `Stall.num_callers_needed` from each notice, or None if the leader is
             not stalled or is gone; returns whether this standby offers to lead.
         fragments: holds the fragments; by default the store does.
-
-    Attributes:
         streaming: True while a leader's stream is open and the run has been identified.
         in_sync: the leader's last notice. It outlasts the stream, because it decides whether this
             store may take over. A new stream resets it to False.
@@ -133,34 +132,20 @@ class Follower:
         highest_term: the highest term that has begun here; 0 if none, or before it is loaded.
     """
 
-    def __init__(
-        self,
-        store: DiskStore,
-        runner: Runner,
-        settings: RunSettings,
-        *,
-        standby_id: str,
-        heard: Callable[[Claim], bool],
-        key: bytes,
-        address: str = "",
-        security: Security = PLAINTEXT,
-        on_change: Callable[[], None] = lambda: None,
-        on_notice: Callable[[int | None], bool] = lambda _: False,
-        opener: ChannelOpener = open_channel,
-        fragments: StandbyFragments | None = None,
-    ) -> None:
-        self._fragments = fragments or StandbyFragments()
-        self._opener = opener
-        self._store = store
-        self._runner = runner
-        self._settings = settings
-        self._standby_id = standby_id
-        self._address = address
-        self._heard = heard
-        self._key = key
-        self._security = security
-        self._on_change = on_change
-        self._on_notice = on_notice
+    store: DiskStore
+    runner: Runner
+    settings: RunSettings
+    standby_id: str
+    heard: Callable[[Claim], bool]
+    key: bytes
+    address: str = ""
+    security: Security = PLAINTEXT
+    on_change: Callable[[], None] = lambda: None
+    on_notice: Callable[[int | None], bool] = lambda _: False
+    opener: ChannelOpener = open_channel
+    fragments: StandbyFragments = dataclasses.field(default_factory=StandbyFragments)
+
+    def __post_init__(self) -> None:
         self._states: WarmStates | None = None  # None until the store is loaded
         self.highest_term = 0
         self._stager: RecordStager | None = None
@@ -169,7 +154,7 @@ class Follower:
         self._chronicle = bytearray()
         self._curves: Curves | None = None
         self._has_curves = asyncio.Event()
-        self._curve_writer = CurveWriter(store)
+        self._curve_writer = CurveWriter(self.store)
         self._progress = ProgressReporter()
         self._writing = asyncio.Lock()
         self._stripes = DownloadStripes(STANDBY)
@@ -194,21 +179,21 @@ class Follower:
         Raises:
             DilocoError: as `DiskStore.load` and `layout_from`.
         """
-        await self._runner.submit(self._load)
-        self._on_change()
+        await self.runner.submit(self._load)
+        self.on_change()
 
     def _load(self) -> WarmStates:
         """Loads the store once. It runs in the store's runner, after any write still in flight."""
         if self._states is None:
-            states = WarmStates(self._store.state_at)
-            self.record, loaded = self._store.load() or (None, {})
+            states = WarmStates(self.store.state_at)
+            self.record, loaded = self.store.load() or (None, {})
             for fragment, version in enumerate(self._own_versions()):
                 states.put(fragment, version, loaded[fragment])
-            self.description = self._store.read_run()
-            if self.record is not None and self._fragments.num_shards:
+            self.description = self.store.read_run()
+            if self.record is not None and self.fragments.num_shards:
                 # The shards need it to load the record, before any leader is followed.
-                self.layout = layout_from(self.description, self._settings)
-            self.highest_term = self._store.highest_term()
+                self.layout = layout_from(self.description, self.settings)
+            self.highest_term = self.store.highest_term()
             self._states = states
         return self._states
 
@@ -222,11 +207,7 @@ class Follower:
 
     def _own_versions(self) -> tuple[Version, ...]:
         """Returns the versions whose states this process holds. With shards, there are none."""
-        return self.record.versions if self.record and self._store.holds_fragments else ()
-
-    async def serve(self, follow: Callable[[], Awaitable[None]]) -> None:
-        """Runs ``follow`` whenever records can be stored; see `StandbyFragments.serve`."""
-        await self._fragments.serve(self, follow)
+        return self.record.versions if self.record and self.store.holds_fragments else ()
 
     async def follow(self, address: str, highest: Claim | None = None) -> None:
         """Follows the leader at an address until an error ends the stream.
@@ -241,10 +222,10 @@ class Follower:
                 invalid message or of the store.
         """
         await self.load()
-        channel = self._opener(
+        channel = self.opener(
             address,
             "replication",
-            self._security,
+            self.security,
             receive_bytes=MAX_LISTING_MESSAGE_BYTES,
         )
         try:
@@ -260,14 +241,14 @@ class Follower:
             if self._stager is not None:
                 self._stager.close()
             self.streaming = False
-            self._on_notice(None)
+            self.on_notice(None)
             self._stager = None
             self._buffers = None
             self._file.clear()
             self._chronicle.clear()
             await channel.close()
-            self._on_change()
-        raise await Examiner(parse_address(address), self._security).explain(failed)
+            self.on_change()
+        raise await Examiner(parse_address(address), self.security).explain(failed)
 
     async def _stream(self, channel: grpc.aio.Channel, address: str, highest: Claim | None) -> None:
         call: Call = rpc.ReplicationServiceStub(with_raw_chunks(channel)).Replicate()
@@ -299,14 +280,14 @@ class Follower:
             self._receive(call, due),
             self._keep(call, due),
             self._keep_curves(),
-            self._progress.run(report, self._settings.lease_timeout_s),
+            self._progress.run(report, self.settings.lease_timeout_s),
             self._open_stripes(address, round_trip_s),
         )
 
     async def _open_stripes(self, address: str, round_trip_s: float) -> None:
         """Opens stripes once large tensors cross a long link. Records never wait for that."""
         await self._large_tensor.wait()
-        extras = ExtraConnections(address, self._security, self._opener)
+        extras = ExtraConnections(address, self.security, self.opener)
         async with contextlib.aclosing(extras), contextlib.aclosing(self._stripes):
             # During each round trip of a probe, the main stream would carry 4 MB alone.
             extras.adopt(round_trip_s)
@@ -342,18 +323,18 @@ class Follower:
 
     async def _rescue_rounds(self, leaders: RoundRecord) -> None:
         """Keeps our newest cut as a snapshot, if the leader's record lacks its published rounds."""
-        cut = await self._runner.submit(self._store.cut)
-        if discards_published_rounds(cut.record, leaders, self._settings.replication):
-            snapshots = self._store.snapshots.for_rescues()
-            if await self._runner.submit(functools.partial(snapshots.begin_rescue, cut)):
-                await self._fragments.rescue(snapshots, cut.record, self._runner)
+        cut = await self.runner.submit(self.store.cut)
+        if discards_published_rounds(cut.record, leaders, self.settings.replication):
+            snapshots = self.store.snapshots.for_rescues()
+            if await self.runner.submit(functools.partial(snapshots.begin_rescue, cut)):
+                await self.fragments.rescue(snapshots, cut.record, self.runner)
 
     async def _keep_file(self, file: _File) -> None:
         match file:
             case BufferSet():
-                await self._runner.submit(functools.partial(self._store.keep_buffers, file))
+                await self.runner.submit(functools.partial(self.store.keep_buffers, file))
             case Positions():
-                await self._runner.submit(functools.partial(self._store.keep_positions, file))
+                await self.runner.submit(functools.partial(self.store.keep_positions, file))
             case Curves():
                 self._curves = file
                 self._has_curves.set()
@@ -375,7 +356,7 @@ class Follower:
         is_busy = self._buffers is not None or (self._stager is not None and not self._stager.idle)
         if is_busy or not self.in_sync:
             return await self._read(call)
-        limit_s = max(SILENCE_TIMEOUT_S, self._settings.lease_timeout_s)
+        limit_s = max(SILENCE_TIMEOUT_S, self.settings.lease_timeout_s)
         try:
             async with asyncio.timeout(limit_s):
                 return await self._read(call)
@@ -403,14 +384,14 @@ class Follower:
         if first.WhichOneof("kind") != "challenge":
             raise malformed("the replication stream does not begin with a challenge")
         claim = claim_from(first.challenge.claim)
-        if claim.run_id != self._settings.run_id:
+        if claim.run_id != self.settings.run_id:
             raise DilocoError(
                 Reason.RUN_MISMATCH,
                 f"that synchronizer leads run {claim.run_id[:80]!r}, not "
-                f"{self._settings.run_id!r}; check the "
+                f"{self.settings.run_id!r}; check the "
                 "addresses of the other synchronizers",
             )
-        if not claim.term or not self._heard(claim):
+        if not claim.term or not self.heard(claim):
             raise DilocoError(
                 Reason.BAD_CLAIM,
                 "its claim of leadership is not signed with the key of this run; give all "
@@ -423,7 +404,7 @@ class Follower:
         agree(leader, us="the standby", them="the leader")
         handshake = Handshake(
             claim=claim,
-            standby_id=self._standby_id,
+            standby_id=self.standby_id,
             leader_nonce=first.challenge.nonce,
             standby_nonce=new_nonce(),
         )
@@ -436,17 +417,17 @@ class Follower:
         versions = enumerate(self.record.versions if self.record else ())
         unusable = self._states.unusable
         hello = pb.ReplicateHello(
-            run_id=self._settings.run_id,
-            standby_id=self._standby_id,
+            run_id=self.settings.run_id,
+            standby_id=self.standby_id,
             held=held_to({index: version for index, version in versions if index not in unusable}),
             claim=highest.to_proto() if highest is not None else None,
             nonce=handshake.standby_nonce,
-            proof=handshake.signature("standby", self._key),
+            proof=handshake.signature("standby", self.key),
             protocol_version=spoken.oldest,
             newest_protocol_version=spoken.newest,
-            num_shards=self._fragments.num_shards,
+            num_shards=self.fragments.num_shards,
             transfer_id=self._stripes.transfer_id,
-            address=self._address,
+            address=self.address,
             node=own_node(),
             store_failure=self.store_failure,
         )
@@ -460,7 +441,7 @@ class Follower:
         leader: ProtocolRange,
     ) -> None:
         claim = handshake.claim
-        if not handshake.proves("leader", run.proof, self._key):
+        if not handshake.proves("leader", run.proof, self.key):
             raise DilocoError(
                 Reason.BAD_CLAIM,
                 f"it repeats the claim of {claim.leader_id}, but does not prove that it holds the "
@@ -476,9 +457,9 @@ class Follower:
         if highest is not None and (claim.term, claim.run_id) == (highest.term, highest.run_id):
             _check_same_leader(claim, highest)
         protocol = answered(run.protocol_version, us="the standby", them="the leader")
-        settings = with_settled_values(description_from(run.description_json), self._settings)
+        settings = with_settled_values(description_from(run.description_json), self.settings)
         check_settings(run.settings_json, settings, leader)
-        check_num_shards(len(run.shard_addresses), self._fragments.num_shards)
+        check_num_shards(len(run.shard_addresses), self.fragments.num_shards)
         self.claim = claim
         self.streaming = True
         self.in_sync = False
@@ -492,18 +473,18 @@ class Follower:
             raise DilocoError(Reason.BAD_CLAIM, "the claim of leadership changed in the stream")
         description = description_from(run.description_json)
         if description is not None:
-            self.layout = await self._runner.submit(lambda: self._open_run(description))
+            self.layout = await self.runner.submit(lambda: self._open_run(description))
             assert self._states is not None, "the store is loaded"
-            self._fragments.describe(description, self.layout, tuple(run.shard_addresses))
+            self.fragments.describe(description, self.layout, tuple(run.shard_addresses))
             self._stager = RecordStager(self.layout, self.claim, self._states)
-        self._on_change()
+        self.on_change()
 
     def _open_run(self, description: RunDescription) -> Layout:
         try:
-            layout = layout_from(description, self._settings)
+            layout = layout_from(description, self.settings)
         except DilocoError as error:
             raise malformed(f"a description of the run: {error.message}") from error
-        kept = self._store.open_run(description)
+        kept = self.store.open_run(description)
         if kept != description:
             raise DilocoError(
                 Reason.RUN_MISMATCH,
@@ -552,9 +533,9 @@ class Follower:
     async def _take_notice(self, call: Call, notice: pb.ReplicaState) -> None:
         self.in_sync = notice.in_sync
         self.notice = notice
-        self._on_change()
+        self.on_change()
         is_stalled = notice.HasField("num_callers_needed")
-        offers_to_lead = self._on_notice(notice.num_callers_needed if is_stalled else None)
+        offers_to_lead = self.on_notice(notice.num_callers_needed if is_stalled else None)
         if is_stalled:
             await self._write(call, pb.ReplicateRequest(offers_to_lead=offers_to_lead))
 
@@ -594,21 +575,21 @@ class Follower:
 
     async def _persist(self, call: Call, transfer: Transfer) -> None:
         record = transfer.record
-        await self._fragments.fetch(record, self._progress.fetched)
+        await self.fragments.fetch(record, self._progress.fetched)
         reach(FaultPoint.MID_REPLICATE)
-        await self._runner.submit(lambda: self._install(transfer))
+        await self.runner.submit(lambda: self._install(transfer))
         reach(FaultPoint.BEFORE_ACKNOWLEDGE)
-        await self._fragments.commit(record)
+        await self.fragments.commit(record)
         self.has_caught_up = True
         self.store_failure = ""
         self._progress.acknowledged()
         ack = pb.ReplicateAck(term=record.term, global_step=record.global_step)
         await self._write(call, pb.ReplicateRequest(ack=ack))
-        self._on_change()
+        self.on_change()
 
     def _install(self, transfer: Transfer) -> None:
         """Updates the store and the attributes in one job, so that they agree after a cancel."""
-        self._store.install(transfer.record, transfer.fragments, transfer.entries)
+        self.store.install(transfer.record, transfer.fragments, transfer.entries)
         if self._states is not None:
             self._states.unusable -= transfer.fragments.keys() - transfer.entries.keys()
         held = self.persisted

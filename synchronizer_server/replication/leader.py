@@ -6,7 +6,7 @@ import dataclasses
 import logging
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
 from functools import partial
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, Protocol
 
 from decoupled_diloco.compat.wire import negotiate
 from decoupled_diloco.errors import DilocoError, Reason
@@ -26,7 +26,6 @@ from decoupled_diloco.v1.synchronizer_pb2 import WatchRequest
 from decoupled_diloco.values.curves import Curves
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.election.authentication import Handshake, new_nonce
-from synchronizer_server.replication.commit_barrier import CommitBarrier
 from synchronizer_server.replication.messages import (
     MAX_ENTRIES,
     TENSOR_NAMES,
@@ -192,18 +191,35 @@ class Shipper:
         ]
 
 
+class StreamEvents(Protocol):
+    """Receives the events of the standbys' streams, and never blocks."""
+
+    def connected(self, standby_id: str) -> None:
+        """A stream has opened."""
+
+    def acked(self, standby_id: str, term: int, global_step: int) -> None:
+        """A standby has persisted up to a round."""
+
+    def progressed(self, standby_id: str, received_bytes: int) -> None:
+        """A standby is still receiving or persisting a record."""
+
+    def answered(self, standby_id: str, *, offers_to_lead: bool) -> None:
+        """A standby has answered a notice of our stall."""
+
+    def lost(self, standby_id: str) -> None:
+        """A stream has ended."""
+
+
+@dataclasses.dataclass(eq=False, repr=False)
 class ReplicationLeader:
     """Serves the standbys of one term.
 
-    Args:
+    Attributes:
         claim: our claim of leadership, signed.
-        events: receives the streams' events, and never blocks.
         heard: records a claim that a standby relays; returns whether it is valid for this run.
         key: both sides of a stream prove that they hold it.
         runner: encodes tensors. It is separate from the store's, so that commits do not wait.
         shard_addresses: the leader's shards, if it has any.
-
-    Attributes:
         num_unproven: number of hellos that failed authentication.
         num_callers_needed: `Stall.num_callers_needed` while the leader is stalled, and else None.
         protocols: the protocol version of each connected standby.
@@ -212,25 +228,16 @@ class ReplicationLeader:
         stripes: the streams that stripes may join. The engine's watchers share this registry.
     """
 
-    def __init__(
-        self,
-        claim: Claim,
-        settings: RunSettings,
-        *,
-        events: CommitBarrier,
-        heard: Callable[[Claim], bool],
-        key: bytes,
-        runner: Runner,
-        refusals: Refusals,
-        shard_addresses: Sequence[str] = (),
-    ) -> None:
-        self._shard_addresses = shard_addresses
-        self._claim = claim
-        self._settings = settings
-        self._events = events
-        self._accept_claim = heard
-        self._key = key
-        self._runner = runner
+    claim: Claim
+    settings: RunSettings
+    events: StreamEvents
+    heard: Callable[[Claim], bool]
+    key: bytes
+    runner: Runner
+    refusals: Refusals
+    shard_addresses: Sequence[str] = ()
+
+    def __post_init__(self) -> None:
         self._description: RunDescription | None = None
         self._newest: Persisted | None = None
         self._damaged: set[int] = set()
@@ -239,7 +246,7 @@ class ReplicationLeader:
         self._curves: Curves | None = None
         self._outboxes: dict[str, Outbox] = {}
         self._error: DilocoError | None = None
-        self._limits = StreamLimits(refusals)
+        self._limits = StreamLimits(self.refusals)
         self._changes = ChangeLogger(logger)
         self.num_unproven = 0
         self.num_callers_needed: int | None = None
@@ -320,7 +327,7 @@ class ReplicationLeader:
                 its place; or the error passed to `close`.
         """
         nonce = new_nonce()
-        yield challenge_message(self._claim, nonce)
+        yield challenge_message(self.claim, nonce)
         hello = (await self._limits.opening("replicate", requests, "a replication stream")).hello
         handshake = self._authenticate(hello, nonce)
         protocol = negotiate(hello, us="the leader", them=f"standby {hello.standby_id}")
@@ -338,24 +345,24 @@ class ReplicationLeader:
             outbox.close()
             if self._outboxes.get(outbox.standby_id) is outbox:
                 del self._outboxes[outbox.standby_id], self.protocols[outbox.standby_id]
-                self._events.lost(outbox.standby_id)
+                self.events.lost(outbox.standby_id)
 
     def _authenticate(self, hello: pb.ReplicateHello, nonce: bytes) -> Handshake:
         """Verifies that the standby holds the run's key, before any state is kept for it."""
         standby_id = check_id(hello.standby_id, "standby_id")
-        if hello.run_id != self._settings.run_id:
+        if hello.run_id != self.settings.run_id:
             raise DilocoError(
                 Reason.RUN_MISMATCH,
-                f"this synchronizer leads run {self._settings.run_id!r}, not "
+                f"this synchronizer leads run {self.settings.run_id!r}, not "
                 f"{hello.run_id[:80]!r}; check the address",
             )
         handshake = Handshake(
-            claim=self._claim,
+            claim=self.claim,
             standby_id=standby_id,
             leader_nonce=nonce,
             standby_nonce=hello.nonce,
         )
-        if not handshake.proves("standby", hello.proof, self._key):
+        if not handshake.proves("standby", hello.proof, self.key):
             self.num_unproven += 1
             self._changes.log(
                 "hello", "BAD_CLAIM",
@@ -376,13 +383,13 @@ class ReplicationLeader:
         self._check_claim(claim_from(hello.claim))
         if self._error is not None:
             raise self._error
-        check_num_shards(len(self._shard_addresses), hello.num_shards)
+        check_num_shards(len(self.shard_addresses), hello.num_shards)
         before = self._outboxes.pop(standby_id, None)
         if before is not None:
             before.close(
                 DilocoError(Reason.FENCED, f"a later stream of standby {standby_id} is open")
             )
-            self._events.lost(standby_id)
+            self.events.lost(standby_id)
         elif len(self._outboxes) >= MAX_STANDBYS:
             raise DilocoError(
                 Reason.TOO_MANY_STREAMS,
@@ -394,20 +401,20 @@ class ReplicationLeader:
         self._outboxes[standby_id] = outbox
         self.protocols[standby_id] = protocol
         self.hellos[hello.address] = hello
-        self._events.connected(standby_id)
+        self.events.connected(standby_id)
         return outbox
 
     def _check_claim(self, claim: Claim) -> None:
-        if claim.term and not self._accept_claim(claim):
+        if claim.term and not self.heard(claim):
             raise DilocoError(
                 Reason.BAD_CLAIM,
                 "the claim of leadership in the hello is not signed with the key of this run; "
                 "give all synchronizers the same key file",
             )
-        if claim.term > self._claim.term:
+        if claim.term > self.claim.term:
             raise DilocoError(
                 Reason.NOT_LEADING,
-                f"{claim.text}, this synchronizer led in term {self._claim.term}; ask the others",
+                f"{claim.text}, this synchronizer led in term {self.claim.term}; ask the others",
             )
 
     async def _read(self, outbox: Outbox, requests: AsyncIterator[pb.ReplicateRequest]) -> None:
@@ -425,11 +432,11 @@ class ReplicationLeader:
         match request.WhichOneof("kind"):
             case "ack":
                 outbox.acked(request.ack)
-                self._events.acked(outbox.standby_id, request.ack.term, request.ack.global_step)
+                self.events.acked(outbox.standby_id, request.ack.term, request.ack.global_step)
             case "received_bytes":
-                self._events.progressed(outbox.standby_id, request.received_bytes)
+                self.events.progressed(outbox.standby_id, request.received_bytes)
             case "offers_to_lead":
-                self._events.answered(outbox.standby_id, offers_to_lead=request.offers_to_lead)
+                self.events.answered(outbox.standby_id, offers_to_lead=request.offers_to_lead)
             case _:
                 raise malformed("expected an acknowledgement")
 
@@ -439,14 +446,14 @@ class ReplicationLeader:
         described = self._description
         describe_run = partial(
             run_message,
-            self._claim,
-            settings=self._settings,
-            proof=handshake.signature("leader", self._key),
+            self.claim,
+            settings=self.settings,
+            proof=handshake.signature("leader", self.key),
             protocol=protocol,
-            shard_addresses=self._shard_addresses,
+            shard_addresses=self.shard_addresses,
         )
         yield describe_run(description=described)
-        shipper = Shipper(self._claim, self._runner, self._known, self._damaged, protocol)
+        shipper = Shipper(self.claim, self.runner, self._known, self._damaged, protocol)
         sent_files: dict[str, object] = {}
         while not outbox.closed:
             if described is not self._description:

@@ -9,7 +9,7 @@ import contextlib
 import tempfile
 from pathlib import Path
 
-from synchronizer_server.store import DiskStore
+from synchronizer_server.store.disk import DiskStore
 from synchronizer_server.store.record_json import record_to_json
 from tests.compatibility.versions import pack
 from tests.support.synchronizer.store_scenario import RUN, begin, departed, rounds, rounds_with

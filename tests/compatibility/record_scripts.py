@@ -21,7 +21,7 @@ from diloco_fleet.admin.operator_client import OperatorClient
 from examples.common import synchronizer
 from learner_client import Learner, wait_for_settings
 from learner_client.integrations.loading import FleetBatchSampler, ShardedStream
-from synchronizer_server.store import DiskStore
+from synchronizer_server.store.disk import DiskStore
 from synchronizer_server.store.positions import Positions
 from synchronizer_server.store.stored_settings import stored_settings
 from tests.compatibility.versions import pack

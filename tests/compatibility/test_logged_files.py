@@ -9,7 +9,7 @@ from safetensors.torch import load_file
 
 from learner_client import load_published
 from learner_client.checkpoint.saved_state import saved_state_from
-from synchronizer_server.store import DiskStore
+from synchronizer_server.store.disk import DiskStore
 from tests.compatibility import stored
 from tests.compatibility.record_logs import LOGGED, vector_digests
 from tests.compatibility.record_range_log import RANGE_LOG

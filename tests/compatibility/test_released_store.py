@@ -14,7 +14,7 @@ from safetensors.numpy import load_file
 from decoupled_diloco.errors import DilocoError, Reason
 from learner_client.published.model import values_of
 from learner_client.published.stored import open_stored
-from synchronizer_server.store import DiskStore
+from synchronizer_server.store.disk import DiskStore
 from tests.compatibility.record_logs import LOGGED, vector_digests
 from tests.compatibility.versions import recorded
 from tests.simulation.harness.memory_volume import MemoryVolume

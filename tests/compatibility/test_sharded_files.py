@@ -9,7 +9,7 @@ import pytest
 from safetensors.torch import load_file
 
 from learner_client import load_published
-from synchronizer_server.store import DiskStore
+from synchronizer_server.store.disk import DiskStore
 from synchronizer_server.store.stored_settings import stored_settings
 from tests.compatibility import stored
 from tests.compatibility.record_logs import vector_digests

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 import pytest
 
 from diloco_fleet.report.lineage import leaderships, lost_rounds
-from synchronizer_server.store import DiskStore
+from synchronizer_server.store.disk import DiskStore
 from tests.support.fleet.harness import between, micro
 from tests.support.fleet.wired_fleet import WiredFleet
 

@@ -20,7 +20,7 @@ from learner_client import Evaluator, Learner, load_published
 from learner_client.config.settings import EvaluatorSettings
 from learner_client.published import following
 from learner_client.train.evaluator import run_beside
-from synchronizer_server.store import DiskStore
+from synchronizer_server.store.disk import DiskStore
 from tests.support.learner import island_cases
 from tests.support.learner.island_ranks import Job
 from tests.support.learner.published_kit import bits, synchronizer

@@ -12,7 +12,7 @@ from decoupled_diloco.storage.snapshots import SnapshotName, part_name
 from learner_client.checkpoint.saved_state import saved_state_from
 from learner_client.checkpoint.training_state import load_training_state
 from synchronizer_server.core.records import RoundRecord
-from synchronizer_server.store import DiskStore
+from synchronizer_server.store.disk import DiskStore
 from tests.support.scripted.environment import run_in_virtual_time
 from tests.support.scripted.fleet import ScriptedFleet, run_fleet, scripted_fleet
 from tests.support.scripted.learner import FleetSpec

@@ -23,7 +23,7 @@ from learner_client import Learner
 from synchronizer_server.core.election import TERM_GAP
 from synchronizer_server.server import Server
 from synchronizer_server.settings import ServerSettings
-from synchronizer_server.store import DiskStore
+from synchronizer_server.store.disk import DiskStore
 from tests.support.messages import mentions
 from tests.support.run_settings import paper_settings
 from tests.support.synchronizer.redis_server import free_port, running_redis

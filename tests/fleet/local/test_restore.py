@@ -17,7 +17,8 @@ from diloco_fleet.run_files import RunFiles
 from synchronizer_server.core.data.records import DataRecord, WentBack
 from synchronizer_server.core.forks import with_term_end
 from synchronizer_server.core.records import RoundRecord
-from synchronizer_server.store import DiskStore, Manifest
+from synchronizer_server.store.base import Manifest
+from synchronizer_server.store.disk import DiskStore
 from tests.support.messages import lines_mention, mentions
 from tests.support.synchronizer.branch_kit import store_a_run
 from tests.support.synchronizer.store_scenario import (

@@ -18,7 +18,7 @@ from diloco_fleet.report import plots
 from learner_client import Learner
 from synchronizer_server.leader import chronicler
 from synchronizer_server.leader import curves as leader_curves
-from synchronizer_server.store import DiskStore
+from synchronizer_server.store.disk import DiskStore
 from tests.support.fleet.command_line import diloco, output_of
 from tests.support.learner import learner_kit
 from tests.support.messages import mentions

@@ -17,7 +17,7 @@ from learner_client.model.module_buffers import decode_buffers
 from learner_client.published.export import write_export
 from learner_client.published.sources import open_published
 from learner_client.transport.grpc import GrpcTransport
-from synchronizer_server.store import DiskStore
+from synchronizer_server.store.disk import DiskStore
 from tests.support.learner.published_kit import bits, synchronizer
 
 

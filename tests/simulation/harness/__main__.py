@@ -5,7 +5,7 @@ from typing import get_args
 import click
 
 from decoupled_diloco.recipes import RECIPES
-from synchronizer_server.store import Durability
+from synchronizer_server.store.envelope import Durability
 from tests.simulation.harness.lasting.cases import Case
 from tests.simulation.harness.lasting.run import run_case
 from tests.simulation.harness.run import run_seed

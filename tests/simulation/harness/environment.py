@@ -9,7 +9,7 @@ from typing import Any
 
 from decoupled_diloco.layout import Layout
 from decoupled_diloco.settings import RunSettings
-from synchronizer_server.store import Durability
+from synchronizer_server.store.envelope import Durability
 from tests.simulation.harness.lease_store import LeaseStore
 from tests.simulation.harness.loop import ProcessLoop, Scheduler
 from tests.simulation.harness.oracle import Oracle

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 from decoupled_diloco.layout import Role, TensorSpec, layout_in
 from decoupled_diloco.settings import RunSettings
-from synchronizer_server.store import Durability
+from synchronizer_server.store.envelope import Durability
 from tests.simulation.harness.environment import Environment
 from tests.simulation.harness.learner import SimulatedLearner
 from tests.simulation.harness.lease_store import LeaseStore

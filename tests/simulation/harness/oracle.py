@@ -38,8 +38,8 @@ from synchronizer_server.fragments.pending_pushes import PendingPush
 from synchronizer_server.fragments.updates import UpdateHistory
 from synchronizer_server.leader.engine import Engine
 from synchronizer_server.merge.accumulate import Accumulator, Granularity, MergeMethod, units_of
-from synchronizer_server.store import Durability
 from synchronizer_server.store.cut import Cut
+from synchronizer_server.store.envelope import Durability
 from tests.simulation.harness.lease_store import LeaseStore
 from tests.simulation.harness.lineages import Key, Lineages, Stretch
 from tests.simulation.harness.merge_oracle import check_flattening, check_round, unit_sizes

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from decoupled_diloco.recipes import CLASSIC, FAST, RECIPES
 from decoupled_diloco.settings import RunSettings
-from synchronizer_server.store import Durability
+from synchronizer_server.store.envelope import Durability
 from tests.simulation.harness.cold_start import ColdStarts
 from tests.simulation.harness.convergence import StoreLostError, check_convergence, run_until
 from tests.simulation.harness.faults import Faults, Profile

@@ -20,7 +20,8 @@ from decoupled_diloco.values.versions import Version
 from diloco_fleet.commands.export import command
 from learner_client import ModuleParameters
 from learner_client.model.saved_forms import export_names_of
-from synchronizer_server.store import DiskStore, Manifest
+from synchronizer_server.store.base import Manifest
+from synchronizer_server.store.disk import DiskStore
 from synchronizer_server.store.run_layout import layout_description
 from tests.support.synchronizer import store_scenario
 from tests.support.synchronizer.fake_learner import LoopbackLeader, make_settings

@@ -46,8 +46,8 @@ from synchronizer_server.replication.staging import Transfer
 from synchronizer_server.rpc.refusals import Refusals
 from synchronizer_server.runner import ThreadRunner
 from synchronizer_server.service.switchboard import ReplicationService
-from synchronizer_server.store import DiskStore
 from synchronizer_server.store.cut import Persisted
+from synchronizer_server.store.disk import DiskStore
 from synchronizer_server.store.run_layout import layout_description
 from tests.support.synchronizer.fake_learner import make_settings
 from tests.support.synchronizer.store_in_memory import StoreInMemory

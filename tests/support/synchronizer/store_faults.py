@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from decoupled_diloco.errors import Reason
-from synchronizer_server.store import DiskStore
+from synchronizer_server.store.disk import DiskStore
 from synchronizer_server.store.envelope import Durability
 from tests.support.messages import raises
 from tests.support.synchronizer.store_scenario import RUN

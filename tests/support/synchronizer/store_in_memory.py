@@ -4,7 +4,7 @@ from functools import partial
 from pathlib import Path
 
 from decoupled_diloco.storage.range_files import RangeFile
-from synchronizer_server.store import DiskStore
+from synchronizer_server.store.disk import DiskStore
 from tests.simulation.harness.memory_volume import MemoryVolume
 from tests.support.synchronizer.store_faults import at_once
 

@@ -6,7 +6,7 @@ import pytest
 
 from decoupled_diloco.errors import DilocoError, Reason
 from synchronizer_server.core.records import RoundRecord
-from synchronizer_server.store import DiskStore
+from synchronizer_server.store.disk import DiskStore
 from tests.support.synchronizer.store_scenario import (
     DESCRIPTION,
     Fragments,

@@ -4,7 +4,7 @@ import contextlib
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-from synchronizer_server.store import DiskStore
+from synchronizer_server.store.disk import DiskStore
 from tests.simulation.harness.memory_volume import MemoryVolume
 from tests.support.synchronizer.store_scenario import RUN
 

@@ -19,7 +19,7 @@ from synchronizer_server.core.records import (
     LearnerTable,
     RoundRecord,
 )
-from synchronizer_server.store import DiskStore
+from synchronizer_server.store.disk import DiskStore
 
 RUN = "run-1"
 SIZES = (5, 1, 64)

@@ -15,7 +15,8 @@ from decoupled_diloco.storage.snapshots import SnapshotName
 from decoupled_diloco.v1 import buffers_pb2 as pb
 from decoupled_diloco.values.versions import digest_of
 from learner_client.model.module_buffers import decode_buffers, encode_buffers
-from synchronizer_server.store import DiskStore, Manifest
+from synchronizer_server.store.base import Manifest
+from synchronizer_server.store.disk import DiskStore
 from tests.simulation.harness.memory_volume import MemoryVolume
 from tests.support.synchronizer import store_scenario
 from tests.support.synchronizer.fake_learner import PATIENCE_S, make_settings, refusal, serving

@@ -15,7 +15,7 @@ from synchronizer_server.cli import cli
 from synchronizer_server.core.election import TERM_GAP
 from synchronizer_server.node.branch import branch_stores
 from synchronizer_server.node.restore import restore_store
-from synchronizer_server.store import DiskStore
+from synchronizer_server.store.disk import DiskStore
 from tests.support.learner.launched_script import Script
 from tests.support.synchronizer.branch_kit import (
     contents,

@@ -24,11 +24,11 @@ from synchronizer_server.core.election import TERM_GAP
 from synchronizer_server.node import restore, standby_snapshots
 from synchronizer_server.node.branch import branch_stores, parent_snapshot
 from synchronizer_server.runner import ThreadRunner
-from synchronizer_server.store import DiskStore
 from synchronizer_server.store.base import Manifest
+from synchronizer_server.store.disk import DiskStore
 from synchronizer_server.store.identity import StoreIdentity
 from synchronizer_server.store.remote_snapshots import RemoteSnapshots
-from synchronizer_server.store.snapshots import STAGING, DiskSnapshots
+from synchronizer_server.store.snapshots import STAGING, DiskSnapshots, complete_snapshots
 from tests.support.learner.published_kit import StoredRun, tied_model
 from tests.support.synchronizer.shard_kit import running, scripted
 from tests.support.synchronizer.store_scenario import RUN
@@ -108,7 +108,7 @@ def test_a_copy_discards_nothing_for_its_original(run):
     assert not any(run.list_marks().values())
     run.restore("1.2", "copy")
     assert str(run.restore("latest", "copy of the copy").manifest.name) == "1.2"
-    manifests = restore.complete_snapshots(run.snapshots)
+    manifests = complete_snapshots(run.snapshots)
     assert str(restore.choose(manifests, "latest", line=0).name) == "1.4"
 
 
@@ -180,7 +180,7 @@ def test_a_restore_keeps_the_rounds_that_it_discards_for_good(tmp_path, caplog, 
             name=name, run_id=RUN, group=0, versions=(), participants={}, left_out={}
         )
         store.snapshots.keep(manifest, 1)
-    assert [str(each.name) for each in restore.complete_snapshots(kept_in)] == ["1.7", "2.2"]
+    assert [str(each.name) for each in complete_snapshots(kept_in)] == ["1.7", "2.2"]
     assert load_published(tied_model(), kept_in / "1.7") == 7
     assert CliRunner().invoke(cli, shlex.split(command)).exit_code == 0
     assert load_published(tied_model(), tmp_path / "store") == 7

@@ -10,7 +10,7 @@ from synchronizer_server.election.peers import PeerClient
 from synchronizer_server.node.fallback import mend_store
 from synchronizer_server.node.restore import restore_store
 from synchronizer_server.settings import ServerSettings
-from synchronizer_server.store import DiskStore
+from synchronizer_server.store.disk import DiskStore
 from tests.support.learner.published_kit import StoredRun, tied_model
 from tests.support.synchronizer.branch_kit import contents
 from tests.support.synchronizer.store_scenario import RUN, seed_name

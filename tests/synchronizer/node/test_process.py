@@ -36,7 +36,7 @@ from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from synchronizer_server.cli import main
 from synchronizer_server.server import Server
 from synchronizer_server.settings import ServerSettings
-from synchronizer_server.store import DiskStore
+from synchronizer_server.store.disk import DiskStore
 from tests.support.messages import lines_mention
 from tests.support.synchronizer.fake_learner import TENSORS, layout_of, make_settings
 from tests.support.synchronizer.served_process import FLAGS, Served

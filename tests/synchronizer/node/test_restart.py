@@ -17,7 +17,7 @@ from synchronizer_server.core import events as ev
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.leader.round_work import RoundWork
 from synchronizer_server.membership.base import MembershipState
-from synchronizer_server.store import DiskStore
+from synchronizer_server.store.disk import DiskStore
 from synchronizer_server.store.envelope import encode_run
 from tests.simulation.harness.memory_membership import MemoryMembership
 from tests.support.messages import log_lines

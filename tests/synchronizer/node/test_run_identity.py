@@ -17,7 +17,7 @@ from learner_client import load_published
 from synchronizer_server.cli import cli
 from synchronizer_server.node import snapshot_folder
 from synchronizer_server.node.restore import restore_store
-from synchronizer_server.store import DiskStore
+from synchronizer_server.store.disk import DiskStore
 from synchronizer_server.store.snapshots import complete_snapshots
 from tests.support.learner.published_kit import tied_model
 from tests.support.messages import mentions

@@ -18,7 +18,8 @@ from decoupled_diloco.protocol import (
 )
 from decoupled_diloco.v1 import admin_pb2
 from synchronizer_server.replication.messages import check_settings, run_message
-from synchronizer_server.store import DiskStore, record_json
+from synchronizer_server.store import record_json
+from synchronizer_server.store.disk import DiskStore
 from synchronizer_server.store.envelope import (
     Durability,
     decode_manifest,

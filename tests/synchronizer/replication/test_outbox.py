@@ -10,8 +10,8 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.v1 import replication_pb2 as pb
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.replication.outbox import MAX_RECORDS, Outbox
-from synchronizer_server.store import DiskStore
 from synchronizer_server.store.cut import Persisted
+from synchronizer_server.store.disk import DiskStore
 from tests.support.properties import examples
 from tests.support.synchronizer.replication_kit import (
     DESCRIPTION,

@@ -11,7 +11,7 @@ import pytest
 from benchmarks.harness.polling import until
 from decoupled_diloco.errors import DilocoError, Reason
 from synchronizer_server.replication.outbox import MAX_RECORDS
-from synchronizer_server.store import DiskStore
+from synchronizer_server.store.disk import DiskStore
 from tests.support.synchronizer.replication_kit import (
     DESCRIPTION,
     SETTINGS,

@@ -13,7 +13,7 @@ from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.roster import MOST_STEPS_AHEAD
 from synchronizer_server.core.state import Restored
-from synchronizer_server.store import DiskStore
+from synchronizer_server.store.disk import DiskStore
 from tests.support.core.script import Script, settings
 from tests.support.synchronizer.fake_learner import LoopbackLeader, make_settings
 

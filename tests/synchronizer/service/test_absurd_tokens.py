@@ -6,7 +6,7 @@ import pytest
 
 from benchmarks.harness.polling import until
 from decoupled_diloco.values.counts import MAX_COUNT
-from synchronizer_server.store import DiskStore
+from synchronizer_server.store.disk import DiskStore
 from tests.support.synchronizer.fake_learner import ACCEPTED, LoopbackLeader, make_settings
 
 pytestmark = pytest.mark.asyncio

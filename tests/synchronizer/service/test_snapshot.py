@@ -16,7 +16,8 @@ from synchronizer_server.core.snapshot_series import SnapshotSchedule
 from synchronizer_server.core.snapshots import NO_DIRECTORY
 from synchronizer_server.leader import snapshotting
 from synchronizer_server.node.restore import choose
-from synchronizer_server.store import DiskStore, Manifest
+from synchronizer_server.store.base import Manifest
+from synchronizer_server.store.disk import DiskStore
 from synchronizer_server.store.snapshots import DiskSnapshots
 from tests.support.synchronizer.fake_learner import (
     PATIENCE_S,

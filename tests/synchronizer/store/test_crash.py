@@ -12,7 +12,7 @@ import pytest
 
 from decoupled_diloco.errors import DilocoError, Reason
 from synchronizer_server.core.records import RoundRecord
-from synchronizer_server.store import DiskStore
+from synchronizer_server.store.disk import DiskStore
 from tests.support.messages import log_lines
 from tests.support.synchronizer.store_faults import Crash, failing, logged, open_disk
 from tests.support.synchronizer.store_scenario import (

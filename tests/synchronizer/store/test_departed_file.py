@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from decoupled_diloco.errors import DilocoError, Reason
-from synchronizer_server.store import DiskStore
+from synchronizer_server.store.disk import DiskStore
 from synchronizer_server.store.envelope import decode_record
 from synchronizer_server.store.paths import StorePaths
 from synchronizer_server.store.record_json import record_from_dict, record_from_json, record_to_json

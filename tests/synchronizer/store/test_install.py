@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.outer import FragmentState
 from synchronizer_server.core.records import RoundRecord
-from synchronizer_server.store import DiskStore
+from synchronizer_server.store.disk import DiskStore
 from tests.support.properties import examples
 from tests.support.synchronizer.store_faults import open_disk
 from tests.support.synchronizer.store_in_memory import StoreInMemory

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from decoupled_diloco.errors import DilocoError, Reason
 from synchronizer_server.core.records import RoundRecord
-from synchronizer_server.store import DiskStore
+from synchronizer_server.store.disk import DiskStore
 from tests.support.properties import examples
 from tests.support.synchronizer.store_faults import Crash, failing, logged, open_disk
 from tests.support.synchronizer.store_lineage import differing, follow, history, reason_of

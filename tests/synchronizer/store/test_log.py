@@ -9,7 +9,7 @@ import pytest
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.storage.fragment_files import read_entry
 from decoupled_diloco.storage.range_files import Position
-from synchronizer_server.store import DiskStore
+from synchronizer_server.store.disk import DiskStore
 from tests.support.synchronizer.store_faults import at_once, open_disk
 from tests.support.synchronizer.store_in_memory import StoreInMemory
 from tests.support.synchronizer.store_lineage import follow, reason_of

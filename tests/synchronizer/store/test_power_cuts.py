@@ -15,7 +15,8 @@ from decoupled_diloco.storage.range_files import RangeFile
 from decoupled_diloco.storage.snapshots import SnapshotName
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.shards.store import ShardStore
-from synchronizer_server.store import DiskStore, Manifest
+from synchronizer_server.store.base import Manifest
+from synchronizer_server.store.disk import DiskStore
 from synchronizer_server.store.positions import Positions
 from tests.simulation.harness.memory_volume import MemoryVolume
 from tests.support.synchronizer.store_faults import Crash, at_once, open_disk

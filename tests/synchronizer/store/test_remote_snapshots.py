@@ -15,7 +15,7 @@ from diloco_fleet.commands import snapshot
 from learner_client import load_published
 from synchronizer_server.cli import cli
 from synchronizer_server.node.restore import restore_store
-from synchronizer_server.store import Manifest
+from synchronizer_server.store.base import Manifest
 from synchronizer_server.store.remote_snapshots import RemoteSnapshots
 from tests.support.learner.published_kit import StoredRun, bits, tied_model
 from tests.support.object_storage import (

@@ -16,7 +16,8 @@ from decoupled_diloco.storage.snapshots import MANIFEST, SnapshotName
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.core.snapshot_series import MOST_KEPT
-from synchronizer_server.store import DiskStore, Manifest
+from synchronizer_server.store.base import Manifest
+from synchronizer_server.store.disk import DiskStore
 from tests.support.synchronizer.store_faults import Crash, failing, open_disk
 from tests.support.synchronizer.store_reopen import Reopen, reopening
 from tests.support.synchronizer.store_scenario import (

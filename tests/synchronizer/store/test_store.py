@@ -12,7 +12,7 @@ import pytest
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.storage.range_files import WHOLE, RangeFile
-from synchronizer_server.store import DiskStore
+from synchronizer_server.store.disk import DiskStore
 from synchronizer_server.store.envelope import decode_record
 from tests.support.synchronizer.store_reopen import Reopen, reopening
 from tests.support.synchronizer.store_scenario import (

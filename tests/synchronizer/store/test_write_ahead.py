@@ -9,7 +9,8 @@ from dataclasses import replace
 import pytest
 
 from decoupled_diloco.errors import DilocoError, Reason
-from synchronizer_server.store import DiskStore, files
+from synchronizer_server.store import files
+from synchronizer_server.store.disk import DiskStore
 from tests.support.synchronizer.fake_learner import make_settings, serving
 from tests.support.synchronizer.store_faults import open_disk
 from tests.support.synchronizer.store_scenario import (
