@@ -12,14 +12,9 @@ from decoupled_diloco.values.urls import Url
 Location = Path | Url
 
 
-def parent_of(location: Location) -> Location:
-    """Returns the folder of a file."""
-    return location.parent
-
-
 def with_ending(location: Location, ending: str) -> Location:
     """Appends text to a file's name."""
-    return parent_of(location) / (location.name + ending)
+    return location.parent / (location.name + ending)
 
 
 def exists(location: Location) -> bool:

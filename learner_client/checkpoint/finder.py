@@ -157,7 +157,7 @@ class Finder:
         main = load_training_state(path)
         saved = saved_state_from(main.learner)
         # A checkpoint in a final snapshot has no cut.
-        is_of_snapshot = saved.cut is not None or locations.parent_of(path) == self._snapshot_folder
+        is_of_snapshot = saved.cut is not None or path.parent == self._snapshot_folder
         if is_of_snapshot and saved.origin.run_uid in run.ancestor_uids:
             # A branch has data leases of its own.
             saved = replace(saved, origin=self._origin, cut=None, leases=None)
@@ -215,7 +215,7 @@ class Finder:
             return {}
         part = snapshots.part(SnapshotName.parse(name), self._learner_id)
         restore = name, self._origin.restored_term
-        folder = self._snapshot_folder = locations.parent_of(part)
+        folder = self._snapshot_folder = part.parent
         with self.noting_failure():
             # The script of a branch may name its parent's folder, which must get no marker.
             is_parents = self._is_inherited(part) and uid_at(folder) != self._origin.run_uid
@@ -236,7 +236,7 @@ class Finder:
 
     def _newest_beside(self, own: Location) -> Location | None:
         """Returns the newest checkpoint of another learner, for a fleet whose ids have changed."""
-        folders = {locations.parent_of(self._in_subfolder(x)) for x in ("", self._origin.run_uid)}
+        folders = {self._in_subfolder(x).parent for x in ("", self._origin.run_uid)}
         files = (x for folder in folders for x in locations.files_in(folder) if x != own)
         labels = {x: read_label(x) for x in files if x.name.endswith(_SUFFIX)}
         steps = {x: step for x, (origin, step) in labels.items() if origin == self._origin and step}

@@ -86,7 +86,7 @@ def remove_leftovers(main: Location, *, keep: str, rank: int | None = None) -> N
         is_ours = owner == main.name and (rank is None or (writer or "0") == str(rank))
         return is_ours and (is_unfinished or checkpoint_id not in ("", keep))
 
-    found = locations.files_in(locations.parent_of(main))
+    found = locations.files_in(main.parent)
     locations.remove(x for x in found if is_left_over(x.name))
 
 

@@ -301,7 +301,7 @@ class PublishedBuffers:
     def _publish(self, buffers: BufferSet) -> None:
         self.current = buffers
         if self._term.replicas is not None:
-            self._term.replicas.leader.send_buffers(buffers)
+            self._term.replicas.leader.send_file(buffers)
 
     def _full_syncs(self, global_step: int) -> int:
         return global_step // max(self._term.updates.num_fragments, 1)

@@ -224,7 +224,7 @@ class RunCurves:
             self._next_write = None
             self._written_at = self._term.clock()
             if self._term.replicas is not None:
-                self._term.replicas.leader.send_curves(curves)
+                self._term.replicas.leader.send_file(curves)
             if await self._writer.write(curves):
                 self._stored_steps.append(max((x.global_step for x in curves.training), default=0))
             else:

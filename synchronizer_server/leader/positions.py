@@ -88,7 +88,7 @@ class DataPositions:
             self._is_due = self._has_changed = False
             positions = self.current()
             if self._term.replicas is not None:
-                self._term.replicas.leader.send_positions(positions)
+                self._term.replicas.leader.send_file(positions)
             write = partial(self._term.store.keep_positions, positions)
             try:
                 await self._term.store_runner.submit(write)

@@ -18,7 +18,7 @@ from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.files import storage_errors
-from decoupled_diloco.storage.locations import read_if_exists
+from decoupled_diloco.storage.locations import read_if_exists, remove
 from decoupled_diloco.storage.records import DAMAGE
 from decoupled_diloco.storage.snapshots import SnapshotName
 from decoupled_diloco.storage.store_format import RUN_FILE
@@ -102,8 +102,7 @@ class _Fallback:
         self._set_aside()
         store.clear()
         if damaged == self._paths.run:
-            with storage_errors(damaged):
-                damaged.unlink(missing_ok=True)
+            remove([damaged])
         return "this store is emptied, and copies the run from a peer"
 
     async def _is_held_by_peer(self, least: tuple[int, int]) -> bool:

@@ -37,7 +37,6 @@ from decoupled_diloco.rpc.channel import ADMIN_DEADLINE_S, MAX_LISTING_MESSAGE_B
 from decoupled_diloco.rpc.wire import run_request
 from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.storage import locations
-from decoupled_diloco.storage.locations import read_if_exists
 from decoupled_diloco.storage.run_identity import Parent, check_own, uid_at
 from decoupled_diloco.storage.snapshots import (
     MANIFEST,
@@ -47,7 +46,6 @@ from decoupled_diloco.storage.snapshots import (
     line_of,
     mark_of,
 )
-from decoupled_diloco.storage.store_format import record_name
 from decoupled_diloco.v1.admin_pb2_grpc import AdminServiceStub
 from decoupled_diloco.values.urls import Url
 from synchronizer_server.core.election import SPREAD, TERM_GAP
@@ -61,10 +59,8 @@ from synchronizer_server.core.restored_data import (
     skip_trained,
 )
 from synchronizer_server.store.base import Manifest
-from synchronizer_server.store.curves import restore_curves
 from synchronizer_server.store.cut import Cut
 from synchronizer_server.store.disk import DiskStore
-from synchronizer_server.store.envelope import decode_record
 from synchronizer_server.store.identity import StoreIdentity
 from synchronizer_server.store.paths import SNAPSHOTS, StorePaths
 from synchronizer_server.store.positions import Positions, ShardPosition
@@ -72,6 +68,7 @@ from synchronizer_server.store.remote_snapshots import RemoteSnapshots
 from synchronizer_server.store.snapshots import (
     STAGING,
     complete_snapshots,
+    record_in,
     remove_mark,
     write_mark,
 )
@@ -298,7 +295,11 @@ def _restore(
     )
     if shards:
         store.keep_positions(Positions(term, shards))
-    restore_curves(store, manifest.name)
+    try:  # If the snapshot has no curves, the next leader truncates the store's instead.
+        if (curves := store.read_curves(manifest.name)) is not None:
+            store.keep_curves(curves)
+    except DilocoError as error:
+        logger.warning("the snapshot's curves could not be restored: %s", error.message)
     return result
 
 
@@ -500,8 +501,7 @@ def was_restored(path: Path, snapshots: Path | Url | None, name: SnapshotName) -
     newest = max((x.name for x in complete_snapshots(location)), default=name)
     if newest.term <= max(name.term, position.term):
         return False
-    data = read_if_exists(location / str(newest) / record_name(newest.global_step))
-    return _descends_from(decode_record(data or b"").record, name)
+    return _descends_from(record_in(location / str(newest)).record, name)
 
 
 def _descends_from(record: RoundRecord | None, name: SnapshotName) -> bool:

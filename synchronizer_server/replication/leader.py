@@ -56,6 +56,8 @@ MAX_STANDBYS: Final = 8
 
 
 Messages = AsyncGenerator[pb.ReplicateResponse]
+RunFile = BufferSet | Positions | Curves
+"""A file that is replicated beside the records."""
 
 # Chooses what a standby needs for a record, and turns it into messages.
 #
@@ -241,9 +243,7 @@ class ReplicationLeader:
         self._description: RunDescription | None = None
         self._newest: Persisted | None = None
         self._damaged: set[int] = set()
-        self._buffers: BufferSet | None = None
-        self._positions: Positions | None = None
-        self._curves: Curves | None = None
+        self._files: dict[type, RunFile] = {}
         self._outboxes: dict[str, Outbox] = {}
         self._error: DilocoError | None = None
         self._limits = StreamLimits(self.refusals)
@@ -283,19 +283,9 @@ class ReplicationLeader:
             return 0
         return 2 if self._outboxes else 1
 
-    def send_buffers(self, buffers: BufferSet) -> None:
-        """Queues the newest buffers for every standby; never waits."""
-        self._buffers = buffers
-        self._wake()
-
-    def send_positions(self, positions: Positions) -> None:
-        """Queues the newest data positions for every standby; never waits."""
-        self._positions = positions
-        self._wake()
-
-    def send_curves(self, curves: Curves) -> None:
-        """Queues the newest curves for every standby; never waits."""
-        self._curves = curves
+    def send_file(self, file: RunFile) -> None:
+        """Queues the newest buffers, data positions or curves for every standby; never waits."""
+        self._files[type(file)] = file
         self._wake()
 
     def _wake(self) -> None:
@@ -454,7 +444,7 @@ class ReplicationLeader:
         )
         yield describe_run(description=described)
         shipper = Shipper(self.claim, self.runner, self._known, self._damaged, protocol)
-        sent_files: dict[str, object] = {}
+        sent_files: dict[type, RunFile] = {}
         while not outbox.closed:
             if described is not self._description:
                 described = self._description
@@ -474,26 +464,25 @@ class ReplicationLeader:
                 async for message in sent:
                     yield message
 
-    async def _new_files(self, sent: dict[str, object]) -> Messages:
-        """Yields the buffers, data positions and curves, unless ``sent`` has them by name."""
-        buffers = self._buffers
-        if buffers is not None and buffers is not sent.get("buffers"):
-            sent["buffers"] = buffers
-            for message in buffers.messages():
-                yield pb.ReplicateResponse(buffers=message)
-        positions = self._positions
-        if positions is not None and positions is not sent.get("positions"):
-            sent["positions"] = positions
-            for part in await _parts_of(positions.encode):
-                yield pb.ReplicateResponse(positions=part)
-        curves = self._curves
-        if curves is not None and curves is not sent.get("curves"):
-            sent["curves"] = curves
-            for at in range(0, len(curves.chronicle), _PART_BYTES):
-                part = pb.PositionsPart(chronicle=curves.chronicle[at : at + _PART_BYTES])
-                yield pb.ReplicateResponse(curves=part)
-            for part in await _parts_of(partial(encode_curves, curves)):
-                yield pb.ReplicateResponse(curves=part)
+    async def _new_files(self, sent: dict[type, RunFile]) -> Messages:
+        """Yields the buffers, data positions and curves, unless ``sent`` has them."""
+        for kind in (BufferSet, Positions, Curves):
+            if (file := self._files.get(kind)) is None or file is sent.get(kind):
+                continue
+            sent[kind] = file
+            match file:
+                case BufferSet():
+                    for message in file.messages():
+                        yield pb.ReplicateResponse(buffers=message)
+                case Positions():
+                    for part in await _parts_of(file.encode):
+                        yield pb.ReplicateResponse(positions=part)
+                case Curves():
+                    for at in range(0, len(file.chronicle), _PART_BYTES):
+                        part = pb.PositionsPart(chronicle=file.chronicle[at : at + _PART_BYTES])
+                        yield pb.ReplicateResponse(curves=part)
+                    for part in await _parts_of(partial(encode_curves, file)):
+                        yield pb.ReplicateResponse(curves=part)
 
     async def _with_notices(self, outbox: Outbox, messages: Messages) -> Messages:
         """Yields a record's messages while the stream is open, and notices in between."""

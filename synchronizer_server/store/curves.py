@@ -4,7 +4,6 @@ import asyncio
 import logging
 
 from decoupled_diloco.errors import DilocoError
-from decoupled_diloco.storage.snapshots import SnapshotName
 from decoupled_diloco.telemetry.logs import ChangeLogger
 from decoupled_diloco.values.curves import Curves
 from synchronizer_server.store.disk import DiskStore
@@ -29,15 +28,3 @@ class CurveWriter:
             return False
         self._log.forget("curves")
         return True
-
-
-def restore_curves(store: DiskStore, snapshot: SnapshotName) -> None:
-    """Replaces the store's curves with a restored snapshot's curves.
-
-    If the snapshot has none, the next leader truncates the store's curves instead.
-    """
-    try:
-        if (curves := store.read_curves(snapshot)) is not None:
-            store.keep_curves(curves)
-    except DilocoError as error:
-        logger.warning("the snapshot's curves could not be restored: %s", error.message)

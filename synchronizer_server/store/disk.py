@@ -50,7 +50,7 @@ from decoupled_diloco.storage.buffer_sets import BufferSet
 from decoupled_diloco.storage.curve_files import encode_curves, read_curve_files
 from decoupled_diloco.storage.cuts import StoredCut
 from decoupled_diloco.storage.fragment_files import LogEntry
-from decoupled_diloco.storage.locations import read_if_exists
+from decoupled_diloco.storage.locations import read_if_exists, remove
 from decoupled_diloco.storage.range_files import WHOLE, Position, RangeFile
 from decoupled_diloco.storage.records import DAMAGE, read_file
 from decoupled_diloco.storage.snapshots import SnapshotName, pending_restore
@@ -198,7 +198,7 @@ class DiskStore:
         self._lock = WriterLock(self._paths.lock, lambda: bool(self._paths.records()))
         self.originals = Originals(self._lock)
         try:
-            self._discard(list(self._paths.temporary()))
+            remove(list(self._paths.temporary()))
             sync_path(self._paths.directory)  # An earlier process may have died before it did.
             self._log = RangeLog(
                 self._paths.log, background or self._thread.submit, checkpoint_every
@@ -382,7 +382,9 @@ class DiskStore:
             return
         try:
             if self._gone_back and tip is not None and not self.holds_fragments:
-                self._point_to_snapshot(term, tip.stored)
+                name = SnapshotName(tip.record.term, tip.record.global_step)
+                pointer = self.snapshots.ranges(name, tip.num_shards).encode()
+                write_durably(self._paths.term(term) / RESTORING_FILE, pointer)
             self.commit(record, {})
         except DilocoError:
             self._term = None
@@ -506,7 +508,7 @@ class DiskStore:
         added: list[RangeFile] = []
         try:
             with writer.urgently():
-                self._discard([path])
+                remove([path])
                 for fragment, state in fragments.items():
                     held[fragment] = self._append(
                         record, fragment, state, entries.get(fragment), added, sync=sync
@@ -651,7 +653,7 @@ class DiskStore:
         self._unsynced = set()
         self._sweep(keeps_terms=True)
         self._log.discard(self._log.paths().keys() - {x for log in tip.held for x in log.files})
-        self._discard([directory / RESTORING_FILE for _, directory in self._paths.terms()])
+        remove(directory / RESTORING_FILE for _, directory in reversed(self._paths.terms()))
 
     def snapshot_to_load(self) -> SnapshotRanges | None:
         """Returns the restored snapshot whose fragments are yet to be loaded; None without one."""
@@ -665,18 +667,13 @@ class DiskStore:
         make_directory(self._paths.unfinished)
         # The newest record goes last, or a crash would bring back rounds that a restore discarded.
         for record in self._paths.records():
-            self._discard([record.path])
+            remove([record.path])
             sync_path(record.path.parent)
-        self._discard([directory / RESTORING_FILE for _, directory in self._paths.terms()])
+        remove(directory / RESTORING_FILE for _, directory in reversed(self._paths.terms()))
         self._kept = []
         self._sweep(keeps_terms=True)
         self._log.discard(self._log.paths())
         self._loaded = False
-
-    def _point_to_snapshot(self, term: int, restored: Envelope) -> None:
-        name = SnapshotName(restored.record.term, restored.record.global_step)
-        pointer = self.snapshots.ranges(name, restored.num_shards).encode()
-        write_durably(self._paths.term(term) / RESTORING_FILE, pointer)
 
     # -- rounds that shards have not synced -------------------------------------------------------
 
@@ -693,7 +690,7 @@ class DiskStore:
         """Removes the records after one of `fallback_records`. Load the store again afterwards."""
         position = record.term, record.global_step
         later = [path for term, step, path in self._paths.records() if (term, step) > position]
-        self._discard(later)
+        remove(reversed(later))
         sync_all({path.parent for path in later})
         self._loaded = False
 
@@ -720,7 +717,7 @@ class DiskStore:
 
     def _discard_buffers(self) -> None:
         self.originals.pop(self._paths.buffers, None)
-        self._discard([self._paths.buffers])
+        remove([self._paths.buffers])
 
     def _restore_buffers(self) -> None:
         """Replaces the store's buffers with the restored snapshot's buffers."""
@@ -899,19 +896,13 @@ class DiskStore:
         sync_all(due)
         self._unsynced -= due
 
-    def _discard(self, paths: list[Path]) -> None:
-        """Removes files, newest first; a missing one is fine."""
-        for path in reversed(paths):
-            with storage_errors(path):
-                path.unlink(missing_ok=True)
-
     def _undo(self, record: Path, added: Sequence[RangeFile]) -> None:
         """Removes the files of a failed commit if it can; later commits do the rest."""
         self._is_swept = False
         with contextlib.suppress(DilocoError):  # the caller reports the first error
             self._log.writer.wait()
         try:
-            self._discard([record])
+            remove([record])
             self._log.discard(added)
         except DilocoError as error:
             logger.warning(
@@ -947,7 +938,7 @@ class DiskStore:
         # Listing the directories is slow, and needed only after a load, a failure, a failover or a
         # change of the departed.
         if self._is_swept and all(_departed_of(x) == _departed_of(tip) for x in dropped):
-            self._discard([self._record_path(record) for record in dropped])
+            remove(map(self._record_path, reversed(dropped)))
         else:
             self._sweep()
             self._is_swept = True
@@ -982,9 +973,7 @@ class DiskStore:
         kept = {self._record_path(cut.record) for cut in self._kept}
         kept |= {self._paths.departed(*_departed_of(cut.record)) for cut in self._kept}
         for term, directory in self._paths.terms():
-            for path in self._paths.content(directory):
-                if path not in kept:
-                    self._discard([path])
+            remove(path for path in self._paths.content(directory) if path not in kept)
             if not keeps_terms and term != self.cut().record.term and not listing(directory):
                 with storage_errors(directory):
                     directory.rmdir()

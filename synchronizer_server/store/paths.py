@@ -33,6 +33,7 @@ class StorePaths:
         run: file of the run's description.
         unfinished: an empty directory that exists during the first install.
         snapshots: directory of the snapshots of the whole fleet.
+        record: returns the file of a round record, given its term and global step.
     """
 
     def __init__(self, root: Path, group: int, snapshots: Path | None = None) -> None:
@@ -48,15 +49,11 @@ class StorePaths:
         self.unfinished = self.directory / "first-install"
         self.snapshots = snapshots or root / SNAPSHOTS
         # Every commit asks for the same paths, and building one is slow.
-        self._record = lru_cache(maxsize=256)(partial(_record_in, self.directory))
+        self.record = lru_cache(maxsize=256)(partial(_record_in, self.directory))
 
     def term(self, term: int) -> Path:
         """Directory of a term."""
         return self.directory / names.term_name(term)
-
-    def record(self, term: int, global_step: int) -> Path:
-        """File of a round record."""
-        return self._record(term, global_step)
 
     def departed(self, term: int, digest: str) -> Path:
         """File of the departed learners of some records of a term."""

@@ -34,6 +34,7 @@ from decoupled_diloco.files import storage_errors
 from decoupled_diloco.layout import Share
 from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.storage.fragment_files import LogEntry, read_entry_base
+from decoupled_diloco.storage.locations import remove
 from decoupled_diloco.storage.range_files import (
     Position,
     RangeFile,
@@ -236,8 +237,7 @@ class RangeLog(RangeFiles):
         self._has_large_files = False
         for path in listing(folder):
             if path.name.startswith("shard") and path.name.endswith(TEMPORARY_SUFFIX):
-                with storage_errors(path):
-                    path.unlink()
+                remove([path])
         sync_path(folder)  # An earlier process may have died before it synced its last name.
         self.reload()
 
@@ -490,8 +490,7 @@ class RangeLog(RangeFiles):
         for file in list(self._outdated):
             with self._removing:
                 if (path := self._outdated.get(file)) is not None:
-                    with storage_errors(path):
-                        path.unlink(missing_ok=True)
+                    remove([path])
                     del self._outdated[file]
 
     def _remove_or_warn(self) -> None:

@@ -303,7 +303,7 @@ class DiskSnapshots:
             name for name in snapshot_names(self._paths.snapshots) if not self._is_complete(name)
         )
         folders = (self.directory(name) for name in names if self._is_rescue(name))
-        return [_record_in(folder) for folder in folders if presence.exists(_record_path(folder))]
+        return [record_in(folder) for folder in folders if locations.exists(_record_path(folder))]
 
     def _is_rescue(self, name: SnapshotName) -> bool:
         return presence.exists(self.directory(name) / _NEVER_PRUNE)
@@ -456,7 +456,7 @@ def retained(
     restored snapshot, which is the last one that is known to be good.
     """
     new = SnapshotName.parse(pinned.name)
-    record = _record_in(pinned).record
+    record = record_in(pinned).record
     is_valid = {
         manifest.name: not manifest.is_discarded(new.line)
         for manifest in complete
@@ -484,7 +484,7 @@ def check_written(pinned: Path, folder: Path | Url) -> None:
     Raises:
         DilocoError: ``STORE_CORRUPT``, ``STORE_LOST`` or ``STORAGE_FAILED``.
     """
-    envelope = _record_in(pinned)
+    envelope = record_in(pinned)
     with storage_errors(pinned):
         read_file(pinned / RUN_FILE, decode_run)
     if (buffers := read_if_exists(pinned / BUFFERS_FILE)) is not None:
@@ -500,12 +500,13 @@ def _size_of(folder: Path) -> int:
     return size
 
 
-def _record_in(pinned: Path) -> Envelope:
-    return decode_record(read_if_exists(_record_path(pinned)) or b"")
+def record_in(folder: Location) -> Envelope:
+    """Returns the record of the snapshot in a folder."""
+    return decode_record(read_if_exists(_record_path(folder)) or b"")
 
 
-def _record_path(pinned: Path) -> Path:
-    return pinned / record_name(SnapshotName.parse(pinned.name).global_step)
+def _record_path(folder: Location) -> Location:
+    return folder / record_name(SnapshotName.parse(folder.name).global_step)
 
 
 def _size_of_log(cut: Cut) -> int:

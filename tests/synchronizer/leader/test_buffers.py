@@ -201,11 +201,11 @@ def test_damaged_buffers_are_reported_with_their_file(tmp_path, position):
 async def test_standby_gets_the_set_before_its_first_record_and_every_later_one():
     lineage, large = Lineage(), buffers(2.0, 4, size=600_000)
     async with leading(lineage) as led:
-        led.leader.send_buffers(buffers(1.0, 0))
+        led.leader.send_file(buffers(1.0, 0))
         async with Standby().following(led.address) as standby:
             await standby.has(lineage)
             assert standby.store.read_buffers() == buffers(1.0, 0)
-            led.leader.send_buffers(large)
+            led.leader.send_file(large)
             await until(lambda: standby.store.read_buffers() == large)
             assert not standby.errors
 

@@ -30,10 +30,10 @@ def steps(curve):
 
 async def test_a_standby_stores_the_curves_and_each_later_version():
     async with leading(Lineage()) as led:
-        led.leader.send_curves(LARGE)
+        led.leader.send_file(LARGE)
         async with Standby().following(led.address) as standby:
             await until(lambda: standby.store.read_curves() == LARGE)
-            led.leader.send_curves(later := replace(LARGE.until(3), chronicle=b"x" * 70_000))
+            led.leader.send_file(later := replace(LARGE.until(3), chronicle=b"x" * 70_000))
             await until(lambda: standby.store.read_curves() == later)
             assert not standby.errors
 

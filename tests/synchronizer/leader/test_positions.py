@@ -18,11 +18,11 @@ LARGE = Positions(1, {x: ShardPosition(7, bytes(100_000), b"places") for x in ra
 @pytest.mark.asyncio
 async def test_a_standby_stores_the_positions_and_each_later_version():
     async with leading(lineage := Lineage()) as led:
-        led.leader.send_positions(LARGE)
+        led.leader.send_file(LARGE)
         async with Standby().following(led.address) as standby:
             await standby.has(lineage)
             assert standby.store.read_positions() == LARGE
-            led.leader.send_positions(later := dataclasses.replace(LARGE, shards={}))
+            led.leader.send_file(later := dataclasses.replace(LARGE, shards={}))
             await until(lambda: standby.store.read_positions() == later)
             assert not standby.errors
 
