@@ -13,7 +13,7 @@ from synchronizer_server.core import replication
 from synchronizer_server.core.handover import Stall
 from synchronizer_server.core.replication import ReplicationCore
 from synchronizer_server.election.leadership import Election
-from synchronizer_server.membership.lease_base import LeaseView
+from synchronizer_server.membership.redis_lease import LeaseView
 from synchronizer_server.replication.leader import ReplicationLeader
 from synchronizer_server.rpc.refusals import Refusals
 from synchronizer_server.runner import Runner
@@ -80,8 +80,7 @@ class Replicas:
         self._changed = asyncio.Event()
         self._released: asyncio.Future[replication.Release] | None = None
         self._writes: set[asyncio.Task[None]] = set()
-        leadership.in_sync = lambda: core.members
-        leadership.revision = lambda: core.revision
+        leadership.replication = core
         leadership.on_lease = self._on_lease
 
     @property
