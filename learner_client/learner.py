@@ -20,16 +20,10 @@ from learner_client.checkpoint.snapshots import SnapshotDirectory
 from learner_client.checkpoint.stateful import Stateful
 from learner_client.checkpoint.training_state import SavedLearner, TrainingState
 from learner_client.data.leased_data import LeasedData
-from learner_client.data.record import EncodedPosition
 from learner_client.model.checks import check_single_process
 from learner_client.model.deepspeed import check_single_engine
 from learner_client.model.inner_state import InnerState
-from learner_client.model.parameters import (
-    ModuleParameters,
-    Parameters,
-    checked_parameters,
-    module_parameters_in,
-)
+from learner_client.model.parameters import ModuleParameters, Parameters, checked_parameters
 from learner_client.model.parts import own_names, unwrapped
 from learner_client.model.weight_copies import WeightCopiesAdapter
 from learner_client.monitoring.journal import LearnerJournal
@@ -39,7 +33,6 @@ from learner_client.participant import Participant, Step
 from learner_client.services import termination
 from learner_client.services.hooks import StepHooks
 from learner_client.services.schedule import GlobalSchedule
-from learner_client.services.script import ScriptWarning
 from learner_client.session import Session
 from learner_client.state.grants import View
 
@@ -201,12 +194,7 @@ class Learner(Participant):
         registry = None
         if (inner_state := hooks.inner_state) is not None:
             registry = self._create_registry(model, inner_state, hooks.weight_copies)
-        if isinstance(model, ModuleParameters):
-            self._transfers = model.transfers
-        if checked is not None:
-            self._check_updates(checked)
-        for parameters in module_parameters_in(model):
-            self._find_copies(parameters.copies, None if registry is None else registry.copies)
+        self._attach_to(model, checked, registry)
         capture = None if training_state is None else lambda: training_state(self)
         self._has_checkpoints = self._open_session(model, registry, capture)
         self.metrics, self.trace = self._root.metrics, self._root.exchange.trace
@@ -271,12 +259,6 @@ class Learner(Participant):
     def _call[T](self, name: str, work: Callable[[Session], T]) -> T:
         return work(self._root)
 
-    def _send_step(
-        self, step: Step, encoded: EncodedPosition, warnings: list[ScriptWarning]
-    ) -> bool:
-        self._step_session(step, [encoded])
+    def _send_step(self, step: Step) -> bool:
+        self._step_session(step, [self._position.encoded])
         return termination.is_requested()
-
-    def _align_copies(self) -> None:
-        if isinstance(self._root.parameters, ModuleParameters):
-            self._root.parameters.align_copies(is_final=self.finished)

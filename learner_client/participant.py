@@ -34,9 +34,9 @@ from learner_client.data.position import DataPosition
 from learner_client.data.record import EncodedPosition, combine_ranks
 from learner_client.model.checks import check_not_capturing
 from learner_client.model.derived import replacing_weights
-from learner_client.model.parameters import ModuleParameters, Parameters
+from learner_client.model.parameters import ModuleParameters, Parameters, module_parameters_in
 from learner_client.model.transfers import Transfers
-from learner_client.model.weight_copies import CloseState, WeightCopies
+from learner_client.model.weight_copies import CloseState
 from learner_client.monitoring.overhead import Overhead, OverheadMeter
 from learner_client.monitoring.status import LearnerStatus
 from learner_client.options import LearnerOptions
@@ -50,7 +50,7 @@ from learner_client.services.own_schedule import OwnSchedule
 from learner_client.services.passes import Call, OneProcess, Passes
 from learner_client.services.replaced_weights import ReplacedWeights
 from learner_client.services.schedule import GlobalSchedule
-from learner_client.services.script import LoopProbe, Script, ScriptWarning
+from learner_client.services.script import LoopProbe, Script
 from learner_client.services.trainer_record import TrainerRecord
 from learner_client.services.undone_updates import UndoneUpdates
 from learner_client.services.watchdog import Watchdog
@@ -85,6 +85,10 @@ class Participant(ABC):
     """
 
     _session: Session | None = None
+    _own: ModuleParameters | None = None
+    """This rank's weights, unless the script hides them in ``Parameters`` of its own."""
+    _data_parallel = (0, 1)
+    """This rank's index among the different batches of a step, and their number."""
     _weights: ReplacedWeights | None = None
     _loss: float | torch.Tensor | None = None
     _num_samples: int | None = None
@@ -117,7 +121,8 @@ class Participant(ABC):
         self._probe = LoopProbe(self._position, hooks.optimizers)
         self._meter = OverheadMeter()
         self._readings = StepReadings()
-        self._transfers = Transfers()  # A subclass replaces this with its module's transfers.
+        self._transfers = Transfers()  # `_attach_to` replaces this with a module's transfers.
+        self._own_module = model.module if isinstance(model, ModuleParameters) else model
         # A hanging rank blocks rank 0, so only rank 0 has a timeout. The others only log stacks.
         self._watchdog = Watchdog(
             f"rank {rank}" if rank else str(options.learner_id),
@@ -179,38 +184,40 @@ class Participant(ABC):
             "scheduler that the learner is not given",
         )
 
-    def _find_copies(self, copies: WeightCopies, saved: WeightCopies | None) -> None:
-        """Lets updates, and the checkpoints' ``saved`` copies, reach state under unknown keys."""
+    def _attach_to(
+        self, own: Parameters, checked: ModuleParameters | None, registry: Registry | None
+    ) -> None:
+        """Connects the services to this rank's weights, and the update checks to ``checked``."""
+        if isinstance(own, ModuleParameters):
+            self._own = own
+            self._transfers = own.transfers
         if "weight_copies" in self._options.behaviors:
-            copies.finder = CloseState(copies.layers, self._script.warn)
-            if saved is not None:
-                saved.finder = CloseState(saved.layers)
-
-    def _check_updates(self, parameters: ModuleParameters) -> None:
-        """Adds the checks of how the weights move. In an island, rank 0 checks its own part."""
-        if self._rank or self._options.is_local:
+            # This lets updates and checkpoints reach state under unknown keys.
+            for parameters in module_parameters_in(own):
+                parameters.copies.finder = CloseState(parameters.copies.layers, self._script.warn)
+                if registry is not None:
+                    registry.copies.finder = CloseState(registry.copies.layers)
+        # In an island, rank 0 checks how its own part moves.
+        if checked is None or self._rank or self._options.is_local:
             return
         # An L-BFGS step is a whole minimization, which may well return to the previous point.
-        has_lbfgs = any(isinstance(each, LBFGS) for each in parameters.optimizers)
+        has_lbfgs = any(isinstance(each, LBFGS) for each in checked.optimizers)
         behaviors = () if has_lbfgs else self._options.behaviors
         self._weights = ReplacedWeights(
-            parameters, self._script.warn, protects="stale_weights" in behaviors
+            checked, self._script.warn, protects="stale_weights" in behaviors
         )
-        parameters.observers.append(self._weights)
+        checked.observers.append(self._weights)
         if "undone_updates" in behaviors:
-            parameters.observers.append(UndoneUpdates(parameters))
+            checked.observers.append(UndoneUpdates(checked))
 
     def _open_session(
         self,
         parameters: Parameters | DividedModel,
         registry: Registry | None,
         training_state: Callable[[], TrainingState] | None = None,
-        num_batches: int = 1,
     ) -> bool:
-        """Creates the session of rank 0. Returns whether it has checkpoints.
-
-        ``num_batches`` is the number of different batches that the ranks train in a step.
-        """
+        """Creates the session of rank 0. Returns whether it has checkpoints."""
+        _, num_batches = self._data_parallel
         process = ProcessState(
             idle_seconds=lambda: self._watchdog.idle_s,
             is_paused=lambda: self._watchdog.is_excused,
@@ -251,20 +258,8 @@ class Participant(ABC):
         """Runs ``work`` on the session, and returns its result, a JSON value, on every rank."""
 
     @abstractmethod
-    def _send_step(
-        self, step: Step, encoded: EncodedPosition, warnings: list[ScriptWarning]
-    ) -> bool:
+    def _send_step(self, step: Step) -> bool:
         """Passes every rank's step to `_step_session`. Returns whether the job got SIGTERM."""
-
-    @abstractmethod
-    def _align_copies(self) -> None:
-        """Sets this rank's evaluation weights to the model's."""
-
-    @property
-    def _own_module(self) -> object:
-        """The module with this rank's weights, unless the script hides it in ``Parameters``."""
-        model = self._script.model
-        return model.module if isinstance(model, ModuleParameters) else model
 
     # -- training loop ---------------------------------------------------------------------
 
@@ -395,7 +390,7 @@ class Participant(ABC):
         self._same_batches.before_step(self._passes.has_leased_data)
         self._own_schedule.on_step()
         self._position.on_step(local_step + 1)
-        is_terminated = self._send_step(step, self._position.encoded, self._script.take_unsent())
+        is_terminated = self._send_step(step)
         rest_s = self._rest_at_budget()
         self._follow_run()
         if self._weights is not None and self.finished:
@@ -647,7 +642,8 @@ class Participant(ABC):
         with self.paused(), replacing_weights(self._own_module):
             self._call("adopt_published", lambda session: session.adopt_published(timeout_s))
         self._follow_run()
-        self._align_copies()
+        if self._own is not None:
+            self._own.align_copies(is_final=self.finished)
         self._has_adopted = True
         if self.finished:
             self._stepping_thread = None
@@ -783,7 +779,9 @@ class Participant(ABC):
     @property
     def _share(self) -> tuple[int, int]:
         """Like `rank_shard`, but also for a learner that was added to the planned ones."""
-        return self.shard, self.settings.num_learners
+        num_learners = self.settings.num_learners
+        index, count = self._data_parallel
+        return self.shard + num_learners * index, num_learners * count
 
     @property
     def overhead(self) -> Overhead:
@@ -803,7 +801,7 @@ class Participant(ABC):
         Call it between steps. The result is a flat dict of CPU tensors, suitable for safetensors.
         In an island, it lacks the published copies, and is empty except on rank 0.
         """
-        return {} if self._session is None else self._session.state_dict()
+        return {} if self._session is None else self._session.states.resume_point().to_dict()
 
     def load_state_dict(self, state: Mapping[str, torch.Tensor]) -> None:
         """Resumes from a ``state_dict``. Call it before entering.

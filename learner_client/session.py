@@ -498,11 +498,6 @@ class Session:
         address = "" if self._search is None else self._search.leadership.current
         return status_of(self.exchange, address, self.states.source)
 
-    def state_dict(self) -> dict[str, torch.Tensor]:
-        """See ``Learner.state_dict``."""
-        _ = self.grant
-        return self.states.resume_point().to_dict()
-
     def load_state_dict(self, state: Mapping[str, torch.Tensor]) -> None:
         """See ``Learner.load_state_dict``."""
         if self._worker is not None:

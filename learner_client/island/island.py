@@ -17,7 +17,7 @@ from dataclasses import replace
 from typing import Any, Literal, NamedTuple
 
 import msgspec
-from torch import Tensor, nn
+from torch import Tensor
 from torch import distributed as dist
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
@@ -219,6 +219,7 @@ class Island(Participant):
             model=parts_of(model)[0],
             rank=ranks.rank,
         )
+        self._own_module = module
         self._versions: dict[int, Version] = {}
         self._positions_by_rank = [EncodedPosition()] * ranks.world_size
         with contextlib.ExitStack() as on_failure:
@@ -236,44 +237,29 @@ class Island(Participant):
                 optimizers=hooks.optimizers,
                 weight_copies=hooks.weight_copies,
             )
-            self._transfers = self._parameters.own.transfers
             self._batch_groups = groups = declared_groups or find_batch_groups(
                 ranks, parts_of(model), given=None, blocks=blocks_in(module)
             )
             self.data = IslandData(ranks, groups, lambda: self._root.data, self._share_state)
-            self.data_parallel = self.data.group
+            self.data_parallel = self._data_parallel = self.data.group
             self._passes = self._create_passes(self.data)
             if (state := hooks.inner_state) is not None:
                 own = module, state, stateful, self._position, hooks.weight_copies
                 self._registry = IslandRegistry(ranks, self._calls, self._parameters, *own)
-            self._attach_checks(parts_of(model))
+            self._attach_to(self._parameters.own, self._parameters.own, self._registry)
+            if "equal_replicas" in resolved.behaviors and not resolved.is_local:
+                # It notes which replicas begin with different weights, which the join overwrites.
+                self._replicas = ReplicaCheck(self._parameters, parts_of(model), self._script.warn)
             self._calls.serve()
             self._has_checkpoints = ranks.on_root(
-                lambda: self._open_session(
-                    self._parameters, self._registry, num_batches=self.data_parallel[1]
-                )
+                lambda: self._open_session(self._parameters, self._registry)
             )
             on_failure.pop_all()  # Nothing has failed, so the channel stays open.
-
-    def _attach_checks(self, parts: Sequence[nn.Module]) -> None:
-        own = self._parameters.own
-        saved_weight_copies = None if self._registry is None else self._registry.copies
-        self._check_updates(own)
-        self._find_copies(own.copies, saved_weight_copies)
-        if "equal_replicas" in self._options.behaviors and not self._options.is_local:
-            # It notes which replicas begin with different weights, which the join then overwrites.
-            self._replicas = ReplicaCheck(self._parameters, parts, self._script.warn)
 
     @property
     def metrics(self) -> LearnerCollector | None:
         """The Prometheus collector on rank 0, and None on other ranks."""
         return None if self._session is None else self._session.metrics
-
-    @property
-    def _share(self) -> tuple[int, int]:
-        num_learners = self.settings.num_learners
-        index, count = self.data_parallel
-        return self.shard + num_learners * index, num_learners * count
 
     @property
     def status(self) -> LearnerStatus:
@@ -329,17 +315,10 @@ class Island(Participant):
     def _note_failure(self) -> None:
         self.data.note_failure()
 
-    @property
-    def _own_module(self) -> object:
-        return self._parameters.own.module
-
     def _adopt_if_complete(self) -> None:
         # The script may have destroyed its process groups inside the block.
         if self.finished and dist.is_initialized():
             self._adopt_final()
-
-    def _align_copies(self) -> None:
-        self._parameters.own.align_copies(is_final=self.finished)
 
     @property
     def _view(self) -> View:
@@ -358,11 +337,10 @@ class Island(Participant):
         self._after_call()
         return result
 
-    def _send_step(
-        self, step: Step, encoded: EncodedPosition, warnings: list[ScriptWarning]
-    ) -> bool:
+    def _send_step(self, step: Step) -> bool:
         """Has rank 0 count all ranks' steps as one. Returns whether SIGTERM stops the island."""
         self._parameters.settle()
+        encoded = self._position.encoded
         starts = None if encoded.starts == self._sent_starts else encoded.starts
         self._sent_starts = encoded.starts
         own_step = _RankStep(
@@ -370,7 +348,7 @@ class Island(Participant):
             is_terminated=termination.is_requested(),
             loader_starts=starts,
             loader_places=encoded.places,
-            warnings=warnings,
+            warnings=self._script.take_unsent(),
             replicas=None if self._replicas is None else self._replicas.after_step(),
             has_batches=self._has_batches,
         )

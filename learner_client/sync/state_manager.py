@@ -159,8 +159,8 @@ class StateManager:
         fragment, which resets the counters anyway.
         """
         self._buffers.check()
+        grant = self._exchange.grant  # Raises before the join.
         core = self._exchange.core
-        grant = self._exchange.grant
         cut = self._cut
         here = {p: x for p, x in self._exchange.bases.items() if isinstance(x, Tensor)}
         has_leases = cut is not None and grant.settings.data_mode == "leases"
