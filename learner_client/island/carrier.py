@@ -33,15 +33,9 @@ from learner_client.island.rpc.ranks import Ranks
 from learner_client.island.shares import Encodings, RelayedChange, Shares, Update
 from learner_client.model.handles import Capture, Handle, PublishedHandle
 from learner_client.sync.carrier import Carrier, Encoded, Fetched, PushFormat
-from learner_client.sync.push_messages import (
-    Parts,
-    combine_encodings,
-    count_shards,
-    encode_for,
-    ranges_at,
-)
+from learner_client.sync.push_messages import Parts, combine_encodings, count_shards, encode_for
 from learner_client.sync.routes import Routes
-from learner_client.sync.updates import RangeChange, StagedUpdate, check_digest, decode_range
+from learner_client.sync.updates import RangeChange, check_digest
 from learner_client.sync.uplink import Upload
 
 
@@ -149,12 +143,6 @@ class IslandCarrier(Carrier[PublishedHandle, Capture, Handle[Floats]]):
 
     # -- pushes ----------------------------------------------------------------------------
 
-    def encode_seed(
-        self, fragment: Fragment, published: PublishedHandle, wanted: PushFormat
-    ) -> Encoded:
-        """Encodes a fragment's initial weights for a new run."""
-        return self.encode_push(fragment, published, None, None, wanted)
-
     def encode_push(
         self,
         fragment: Fragment,
@@ -242,7 +230,6 @@ class IslandCarrier(Carrier[PublishedHandle, Capture, Handle[Floats]]):
         """Fetches an announced update, on all ranks if possible. Returns None if it is outdated."""
         if not self._exchange.is_planned(fragment):
             await asyncio.to_thread(self._exchange.plan_once, fragment)
-        shard_ranges = ranges_at(fragment, header.shard_addresses)
         parts = self._parts(fragment, count_shards(header.shard_addresses))
         if self._connections.can_transfer(parts, header.max_parts):
             fetched = Handle[Sequence[RangeUpdate]]()
@@ -253,22 +240,19 @@ class IslandCarrier(Carrier[PublishedHandle, Capture, Handle[Floats]]):
             else:
                 apply = partial(self._apply, fragment, Update(fetched))
                 return None if num_bytes is None else Fetched(num_bytes, apply)
-        if (ranges := await routes.fetch(header, request, shard_ranges)) is None:
-            return None
+        return await super().fetch(routes, fragment, header, request)
 
-        def relay(result: Version, base: PublishedHandle | None) -> PublishedHandle:
-            update = _divide(parts, [decode_range(x) for x in ranges])
-            return self._apply(fragment, update, result, base)
-
-        return Fetched(sum(x.num_bytes for x in ranges), relay)
-
-    def apply(
-        self, fragment: Fragment, update: StagedUpdate, held: tuple[Version, PublishedHandle] | None
+    def _apply_changes(
+        self,
+        fragment: Fragment,
+        changes: Sequence[RangeChange],
+        result: Version,
+        base: PublishedHandle | None,
+        num_shards: int,
     ) -> PublishedHandle:
-        """Divides an update that rank 0 has received among the ranks, and returns the new copy."""
-        _, base = held or (None, None)
-        divided = _divide(self._parts(fragment), [update.decode(held)])
-        return self._apply(fragment, divided, update.result, base)
+        """Relays an update that rank 0 has received: each part's slice goes to its rank."""
+        relayed = [RelayedChange.cut(x, changes) for x in self._parts(fragment, num_shards)]
+        return self._apply(fragment, Update(relayed=relayed), result, base)
 
     def _apply(
         self, fragment: Fragment, update: Update, result: Version, base: PublishedHandle | None
@@ -301,11 +285,6 @@ def _order_like[T](parts: Sequence[Part], by_rank: Iterable[Sequence[T]]) -> lis
     """Returns the ranks' items, of which each rank has one per part, in the order of ``parts``."""
     remaining = [iter(items) for items in by_rank]
     return [next(remaining[part.rank]) for part in parts]
-
-
-def _divide(parts: Sequence[Part], changes: Sequence[RangeChange]) -> Update:
-    """Returns an update that rank 0 holds, with each part's slice addressed to its rank."""
-    return Update(relayed=[RelayedChange.cut(part, changes) for part in parts])
 
 
 def _join_range(

@@ -39,7 +39,7 @@ from learner_client.model.parameters import (
 from learner_client.model.tensors import bytes_of, floats_of
 from learner_client.sync.push_messages import Body, encode, encode_for, ranges_at
 from learner_client.sync.routes import Routes
-from learner_client.sync.updates import StagedUpdate, apply_update, apply_verified, decode_range
+from learner_client.sync.updates import RangeChange, StagedUpdate, apply_verified, decode_range
 
 _NUM_COMPARED_FIRST: Final = 64
 """Elements that are compared first. They differ in nearly every piece that is trained."""
@@ -107,9 +107,11 @@ class Carrier[P: Published, C_contra: Capture, R_contra: Residual](Protocol):
 
     async def connect(self, routes: Routes, leader: str, caller: pb.WatchRequest) -> None:
         """Prepares for transfers with the leader at an address. ``caller`` names this learner."""
+        return
 
     async def aclose(self) -> None:
         """Ends whatever `connect` has started."""
+        return
 
     def read(self, fragment: Fragment) -> P:
         """Returns the model's values as a published copy. The model must not be training."""
@@ -133,18 +135,18 @@ class Carrier[P: Published, C_contra: Capture, R_contra: Residual](Protocol):
     def digest(self, fragment: Fragment, published: P) -> bytes:
         """Returns the `copy_digest` of a published copy."""
 
-    def encode_seed(self, fragment: Fragment, published: P, wanted: PushFormat) -> Encoded:
-        """Encodes a fragment's initial weights, which become a new run's published copy."""
-
     def encode_push(
         self,
         fragment: Fragment,
         base: P,
-        local: C_contra,
+        local: C_contra | None,
         feedback: R_contra | None,
         wanted: PushFormat,
     ) -> Encoded:
-        """Encodes an outer gradient. ``feedback`` is the last residual, which it may overwrite."""
+        """Encodes the outer gradient ``base - local``, or without ``local`` the seed ``base``.
+
+        ``feedback`` is the last residual, which it adds and may overwrite.
+        """
 
     async def fetch(
         self,
@@ -153,10 +155,36 @@ class Carrier[P: Published, C_contra: Capture, R_contra: Residual](Protocol):
         header: pb.UpdateHeader,
         request: pb.FetchRangeRequest,
     ) -> Fetched[P] | None:
-        """Fetches an announced update; see `Routes.fetch`."""
+        """Fetches an announced update into this process; see `Routes.fetch`."""
+        shards = header.shard_addresses
+        if (ranges := await routes.fetch(header, request, ranges_at(fragment, shards))) is None:
+            return None
+
+        def apply(result: Version, base: P | None) -> P:
+            changes = [decode_range(x) for x in ranges]
+            return self._apply_changes(fragment, changes, result, base, num_shards=len(shards))
+
+        return Fetched(sum(x.num_bytes for x in ranges), apply)
 
     def apply(self, fragment: Fragment, update: StagedUpdate, held: tuple[Version, P] | None) -> P:
-        """Returns an update's published copy, prepared for `write`. Raises as `apply_update`."""
+        """Returns an update's published copy, prepared for `write`.
+
+        Raises:
+            DilocoError: as `StagedUpdate.decode` and `apply_verified`.
+        """
+        _, base = held or (None, None)
+        changes = [update.decode(held)]
+        return self._apply_changes(fragment, changes, update.result, base, num_shards=0)
+
+    def _apply_changes(
+        self,
+        fragment: Fragment,
+        changes: Sequence[RangeChange],
+        result: Version,
+        base: P | None,
+        num_shards: int,
+    ) -> P:
+        """Like `apply`, for one change from each shard, or a single one without shards."""
 
 
 type AnyCarrier = Carrier[Any, Any, Any]
@@ -187,12 +215,6 @@ class ProcessCarrier(Carrier[torch.Tensor, HostCapture, Floats]):
     def tensors(self) -> tuple[TensorSpec, ...]:
         """See `Carrier`."""
         return self._parameters.tensors
-
-    async def connect(self, routes: Routes, leader: str, caller: pb.WatchRequest) -> None:
-        """See `Carrier`. The learner's own connections are all that it needs."""
-
-    async def aclose(self) -> None:
-        """See `Carrier`."""
 
     def read(self, fragment: Fragment) -> torch.Tensor:
         """See `Carrier`."""
@@ -240,21 +262,17 @@ class ProcessCarrier(Carrier[torch.Tensor, HostCapture, Floats]):
         """See `Carrier`."""
         return copy_digest(bytes_of(published))
 
-    def encode_seed(
-        self, fragment: Fragment, published: torch.Tensor, wanted: PushFormat
-    ) -> Encoded:
-        """See `Carrier`."""
-        return Encoded(*encode_for(wanted.shards, fragment, Values(published, wanted).encode))
-
     def encode_push(
         self,
         fragment: Fragment,
         base: torch.Tensor,
-        local: HostCapture,
+        local: HostCapture | None,
         feedback: Floats | None,
         wanted: PushFormat,
     ) -> Encoded:
         """See `Carrier`."""
+        if local is None:
+            return Encoded(*encode_for(wanted.shards, fragment, Values(base, wanted).encode))
         # A bf16 model began from the rounded base, and that rounding must not count as training.
         rounded = self._parameters.local_view_of(fragment, base)
         if local.wait is not None:
@@ -267,33 +285,15 @@ class ProcessCarrier(Carrier[torch.Tensor, HostCapture, Floats]):
         frozen = gradient.frozen_pieces(fragment.pieces, self._parameters.is_trained)
         return encoded._replace(frozen=frozen)
 
-    async def fetch(
+    def _apply_changes(
         self,
-        routes: Routes,
         fragment: Fragment,
-        header: pb.UpdateHeader,
-        request: pb.FetchRangeRequest,
-    ) -> Fetched[torch.Tensor] | None:
-        """See `Carrier`."""
-        ranges = await routes.fetch(header, request, ranges_at(fragment, header.shard_addresses))
-        if ranges is None:
-            return None
-
-        def apply(result: Version, held: torch.Tensor | None) -> torch.Tensor:
-            changes = [decode_range(x) for x in ranges]
-            published = apply_verified(fragment.index, result, changes, held, is_private=True)
-            return self._stage(fragment, published)
-
-        return Fetched(sum(x.num_bytes for x in ranges), apply)
-
-    def apply(
-        self, fragment: Fragment, update: StagedUpdate, held: tuple[Version, torch.Tensor] | None
+        changes: Sequence[RangeChange],
+        result: Version,
+        base: torch.Tensor | None,
+        num_shards: int,
     ) -> torch.Tensor:
-        """See `Carrier`."""
-        return self._stage(fragment, apply_update(update, held, is_private=True))
-
-    def _stage(self, fragment: Fragment, published: torch.Tensor) -> torch.Tensor:
-        """Lets the parameters prepare a copy for `write`, such as by pinning, and returns it."""
+        published = apply_verified(fragment.index, result, changes, base, is_private=True)
         if isinstance(self._parameters, ModuleParameters):
             self._parameters.stage(fragment, published)
         return published

@@ -172,7 +172,7 @@ class Pusher:
         link = self._link
         wanted = PushFormat(codec="fp32", shards=grant.shard_addresses, max_parts=grant.max_parts)
         encoding, payload, *_ = await link.runtime.offload(
-            lambda: link.carrier.encode_seed(fragment, vector, wanted)
+            lambda: link.carrier.encode_push(fragment, vector, None, None, wanted)
         )
         header = self._build_header(
             pb.PUSH_KIND_SEED, grant, term=grant.term, fragment=fragment.index, encoding=encoding

@@ -157,25 +157,6 @@ class UpdateStager:
         )
 
 
-def apply_update(
-    update: StagedUpdate, held: tuple[Version, torch.Tensor] | None, *, is_private: bool = False
-) -> torch.Tensor:
-    """Returns the resulting published copy, fp32 on the CPU. ``held`` is never modified.
-
-    Args:
-        update: the update.
-        held: published copy of the fragment that is held now.
-        is_private: whether no script gets the result; see `decoupled_diloco.memory`.
-
-    Raises:
-        DilocoError: ``BASE_MISMATCH`` if a delta's base is not the held version,
-            ``DIGEST_MISMATCH`` if the result differs from the synchronizer's, or a decoding error.
-    """
-    _, base = held or (None, None)
-    changes = [update.decode(held)]
-    return apply_verified(update.fragment, update.result, changes, base, is_private=is_private)
-
-
 def apply_verified(
     fragment: int,
     result: Version,
@@ -184,7 +165,14 @@ def apply_verified(
     *,
     is_private: bool = False,
 ) -> torch.Tensor:
-    """Like `apply_update`, for the decoded ranges of a fragment. Either all apply or none does."""
+    """Returns a fragment's published copy after the changes to all its ranges, fp32 on the CPU.
+
+    ``held`` is the present copy, which is never modified. With ``is_private``, no script may get
+    the result; see `decoupled_diloco.memory`.
+
+    Raises:
+        DilocoError: ``DIGEST_MISMATCH`` if the result differs from the synchronizer's.
+    """
     vector, slab_digests = apply_changes(changes, held, is_private=is_private)
     kind = DigestKind.of(result.digest)
     is_xxh3 = kind is DigestKind.XXH3

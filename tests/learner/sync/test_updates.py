@@ -11,7 +11,7 @@ from decoupled_diloco.layout import Strategy, TensorSpec, build_layout
 from decoupled_diloco.v1 import synchronizer_pb2, types_pb2
 from decoupled_diloco.values.versions import Version, digest_of
 from learner_client.model.buffer_pool import BufferPool
-from learner_client.sync.updates import StagedUpdate, UpdateStager, apply_update
+from learner_client.sync.updates import StagedUpdate, UpdateStager, apply_verified
 from tests.support.properties import examples
 
 LAYOUT = build_layout(
@@ -24,6 +24,10 @@ LAYOUT = build_layout(
 
 def sha(vector: torch.Tensor) -> bytes:
     return digest_of(vector.numpy().tobytes())
+
+
+def apply_update(update: StagedUpdate, held: tuple[Version, torch.Tensor] | None) -> torch.Tensor:
+    return apply_verified(update.fragment, update.result, [update.decode(held)], held and held[1])
 
 
 def full(fragment: int, vector: torch.Tensor, codec: str = "fp32"):

@@ -9,7 +9,7 @@ from decoupled_diloco.kernels import bytes_of
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
 from decoupled_diloco.values.versions import Version, copy_digest
-from learner_client.sync.updates import StagedUpdate, apply_update
+from learner_client.sync.updates import StagedUpdate, apply_verified
 from synchronizer_server.replication.messages import encode_tensor
 
 
@@ -43,7 +43,8 @@ def test_an_update_leaves_base_and_payload_alone_and_its_result_can_be_saved(nam
         num_elements=5,
         payload=memoryview(bytearray(sent)),
     )
-    saved = safetensors.torch.save({"x": apply_update(update, (update.base, base))})
+    changes = [update.decode((update.base, base))]
+    saved = safetensors.torch.save({"x": apply_verified(0, update.result, changes, base)})
     assert torch.equal(safetensors.torch.load(saved)["x"], expected)
     assert vector_digest(base) == update.base.digest
     assert update.payload == sent
