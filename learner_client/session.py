@@ -247,7 +247,8 @@ class Session:
         self._buffers.begin(buffers, is_restored=saved is not None and not self.view.finished)
         self.states.begin(self.journal, is_finished=self.view.finished)
         if saved is not None:
-            saved.published.clear()  # Otherwise these copies outlive the updates that replace them.
+            saved.versions.clear()  # Otherwise these outlive the updates that replace them.
+            saved.copies.clear()
             self._wake()
         if self.view.finished:
             _LOG.warning(

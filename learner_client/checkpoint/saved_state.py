@@ -39,8 +39,9 @@ class ResumePoint:
 
     Attributes:
         counters: steps and tokens, and where each fragment's counters start.
-        published: version and published copy (fp32, CPU) applied last, by fragment. An island has
-            only the versions here, because its ranks save their own ranges; see `SavedCopies`.
+        versions: the version applied last, by fragment.
+        copies: the published copies of those versions (fp32, CPU), all or none. An island has none
+            here, because its ranks save their own ranges; see `SavedCopies`.
         cut: the snapshot that the state belongs to, or None if it was saved between steps.
         leases: the data leases, for a snapshot of a run that leases data. Otherwise None.
         trace: the position on the tape (see `Tracer.saved`). Empty if no tape is recorded.
@@ -52,27 +53,14 @@ class ResumePoint:
     fingerprint: str
     local_step: int
     counters: Counters
-    published: dict[int, tuple[Version, torch.Tensor | None]]
+    versions: dict[int, Version]
+    copies: dict[int, torch.Tensor]
     cut: SnapshotCut | None = None
     leases: SavedLeases | None = None
     trace: bytes = b""
     origin: Origin = field(default_factory=Origin)
     fresh_at: int = 0
     is_void: bool = False
-
-    @property
-    def versions(self) -> dict[int, Version]:
-        """The version of each fragment."""
-        return {p: version for p, (version, _) in self.published.items()}
-
-    @property
-    def copies(self) -> dict[int, tuple[Version, torch.Tensor]]:
-        """The entries of ``published`` that have their copy: all or none."""
-        return {p: (v, copy) for p, (v, copy) in self.published.items() if copy is not None}
-
-    def drop_copies(self) -> None:
-        """Frees the published copies, and keeps their versions."""
-        self.published.update({p: (version, None) for p, version in self.versions.items()})
 
     def to_dict(self, *, copy: bool = True) -> dict[str, torch.Tensor]:
         """Returns the state as named tensors. Without ``copy``, they must not be changed."""
@@ -81,7 +69,7 @@ class ResumePoint:
         rows = [(totals.num_steps, totals.num_tokens)]
         rows += [(origin.num_steps, origin.num_tokens) for origin in self.counters.origins]
         applied = [(o.num_steps, o.num_tokens) for o in self.counters.applied_origins]
-        versions = [self.published[p][0] for p in sorted(self.published)]
+        versions = [version for _, version in sorted(self.versions.items())]
         is_xxh3 = [DigestKind.of(v.digest) is DigestKind.XXH3 for v in versions]
         state = {
             "format": on_cpu([_WITH_COPIES if self.copies else _WITHOUT_COPIES]),
@@ -110,7 +98,7 @@ class ResumePoint:
         if not self.copies:
             digests = [list(v.digest) for v in versions]
             state["digests"] = on_cpu(digests, dtype=torch.uint8)
-        for p, (_, vector) in sorted(self.copies.items()):
+        for p, vector in sorted(self.copies.items()):
             # Outer gradients are computed against the original, and callers may change the result.
             state[f"published.{p}"] = vector.clone() if copy else vector
         return state
@@ -123,12 +111,11 @@ def saved_state_from(state: Mapping[str, torch.Tensor]) -> ResumePoint:
         UsageError: ``CONFIG_INVALID`` if it is not such a state.
     """
     saved = check_saved_state(state)
-    published = dict(saved.published)
-    for p, (version, stored) in saved.copies.items():
-        vector = host_vector(len(stored)).copy_(stored.detach())
-        digest = copy_digest(bytes_of(vector), DigestKind.of(version.digest))
-        published[p] = (replace(version, digest=digest), vector)
-    return replace(saved, published=published)
+    for p, stored in saved.copies.items():
+        saved.copies[p] = vector = host_vector(len(stored)).copy_(stored.detach())
+        digest = copy_digest(bytes_of(vector), DigestKind.of(saved.versions[p].digest))
+        saved.versions[p] = replace(saved.versions[p], digest=digest)
+    return saved
 
 
 def check_saved_state(state: Mapping[str, torch.Tensor]) -> ResumePoint:
@@ -167,7 +154,8 @@ def _read(state: Mapping[str, torch.Tensor]) -> ResumePoint:
         counters=Counters(
             len(origins), totals=totals, origins=tuple(origins), applied=tuple(applied)
         ),
-        published=published,
+        versions={p: version for p, (version, _) in published.items()},
+        copies={p: vector for p, (_, vector) in published.items() if vector is not None},
         cut=_cut_from(state["cut"]) if "cut" in state else None,
         leases=saved_leases_from(state["leases"], named_leases) if "leases" in state else None,
         trace=bytes(state["trace"].flatten().tolist()) if "trace" in state else b"",

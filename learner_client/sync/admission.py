@@ -261,8 +261,7 @@ def begin_exchange(
         counters=None if saved is None else saved.counters,
         versions=None if saved is None else saved.versions,
     )
-    bases = {} if saved is None else {index: copy for index, (_, copy) in saved.copies.items()}
-    exchange.begin(core, layout, bases)
+    exchange.begin(core, layout, {} if saved is None else saved.copies)
 
 
 def _check_saved(saved: ResumePoint, layout: Layout, settings: RunSettings) -> None:
@@ -272,11 +271,8 @@ def _check_saved(saved: ResumePoint, layout: Layout, settings: RunSettings) -> N
         settings = settings.resolved(layout.strategy)
         layout = layout_matching(settings, layout.tensors, saved.fingerprint)
     sizes = {fragment.index: fragment.num_elements for fragment in layout.fragments}
-    saved_sizes = {
-        index: sizes.get(index) if copy is None else copy.numel()  # A copy need not be saved.
-        for index, (_, copy) in saved.published.items()
-    }
-    if saved.fingerprint != layout.fingerprint or saved_sizes != sizes:
+    is_alike = saved.fingerprint == layout.fingerprint and saved.versions.keys() == sizes.keys()
+    if not is_alike or any(copy.numel() != sizes[p] for p, copy in saved.copies.items()):
         raise DilocoError(
             Reason.LAYOUT_MISMATCH,
             "the saved state belongs to another model or layout; start without it, or "

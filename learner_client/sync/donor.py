@@ -11,7 +11,7 @@ import contextlib
 import logging
 from collections.abc import AsyncGenerator, Callable
 from concurrent.futures import Future
-from typing import Any, NamedTuple
+from typing import Any
 
 from decoupled_diloco.codecs import chunk_message
 from decoupled_diloco.errors import DilocoError, Reason
@@ -29,19 +29,6 @@ from learner_client.sync.lane import OutgoingInLane
 from learner_client.sync.link import LearnerLink
 
 _LOG = logging.getLogger("learner_client")
-
-
-class _CopiedAt(NamedTuple):
-    """When a state was copied, as fields of a ``Clock``.
-
-    Attributes:
-        fresh_at: the global step at which the optimizer that built this state was new.
-        known_global_steps: the global step of each fragment's last applied update.
-    """
-
-    own_step: int
-    fresh_at: int
-    known_global_steps: tuple[int, ...]
 
 
 class Donor:
@@ -71,7 +58,7 @@ class Donor:
 
         Args:
             core: has the local step and the applied versions.
-            fresh_at: see `_CopiedAt`.
+            fresh_at: the global step at which the optimizer that built this state was new.
             make_room: frees a checkpoint's copy, because host memory holds only one.
         """
         donation = self._donation
@@ -94,7 +81,8 @@ class Donor:
         except Exception as error:
             donation.copied.set_exception(error)
         else:
-            donation.copied.set_result(_CopiedAt(core.local_step, fresh_at, applied))
+            at = {"own_step": core.local_step, "fresh_at": fresh_at, "known_global_steps": applied}
+            donation.copied.set_result(at)
 
     def postpone(self, progress: int) -> None:
         """Keeps the peer waiting while other work, such as a snapshot, delays the copy.
@@ -151,7 +139,7 @@ class _Donation:
 
     Attributes:
         state: the copy, once the training thread has made it.
-        copied: done once the copy is made. A result of None declines the request.
+        copied: gets the moment of the copy, as fields of a ``Clock``. None declines the request.
         meter: advances while the copy is made and prepared for sending.
         num_bytes: bytes of inner state sent so far.
     """
@@ -161,7 +149,7 @@ class _Donation:
         self.donate = donate
         self._grant = grant
         self.state: OutgoingTensors | None = None
-        self.copied: Future[_CopiedAt | None] = Future()
+        self.copied: Future[dict[str, Any] | None] = Future()
         self.meter = ProgressMeter()
         self.num_bytes = 0
         self._begun: Future[None] = Future()
@@ -215,7 +203,7 @@ class _Donation:
         if state.lanes is not None:
             hello.lanes.CopyFrom(state.lanes)
         # Training has gone on, so the clock is set back to the moment of the copy.
-        hello.clock.CopyFrom(link.clock(**copied._asdict(), process=link.exchange.trace.process))
+        hello.clock.CopyFrom(link.clock(**copied, process=link.exchange.trace.process))
         # The trace is this learner's log for a replay. Unlike ``CopyFrom``, this accepts None.
         hello.MergeFrom(pb.RecoverHello(trace=link.exchange.trace.to_send()))
         return hello

@@ -162,13 +162,13 @@ class StateManager:
         grant = self._exchange.grant  # Raises before the join.
         core = self._exchange.core
         cut = self._cut
-        here = {p: x for p, x in self._exchange.bases.items() if isinstance(x, Tensor)}
         has_leases = cut is not None and grant.settings.data_mode == "leases"
         return ResumePoint(
             fingerprint=self._exchange.layout.fingerprint,
             local_step=core.local_step,
             counters=core.counters if cut is None else core.counters.without_acceptances(),
-            published={p: (version, here.get(p)) for p, version in core.versions.items()},
+            versions=core.versions,
+            copies={p: x for p, x in self._exchange.bases.items() if isinstance(x, Tensor)},
             cut=cut,
             leases=self._data.saved(grant.incarnation) if has_leases else None,
             trace=self._exchange.trace.saved(),
@@ -294,7 +294,7 @@ class StateManager:
         self.saved = saved
         self._fresh_at = saved.fresh_at
         if self._exchange.is_divided:  # An island's ranks get their copies through `saved_copy`.
-            saved.drop_copies()
+            saved.copies.clear()
 
     def _choose_source(
         self, *offers: Offer, published: Mapping[int, Version] | None = None

@@ -20,7 +20,7 @@ import asyncio
 import contextlib
 import logging
 import threading
-from collections.abc import AsyncGenerator, Callable, Coroutine, Mapping
+from collections.abc import AsyncGenerator, Callable, Coroutine
 from contextlib import aclosing
 from functools import partial
 from typing import Any, Final, NoReturn
@@ -35,6 +35,7 @@ from decoupled_diloco.tasks import cancel
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1.types_pb2 import Clock
 from decoupled_diloco.values.versions import Version
+from learner_client.checkpoint.saved_state import ResumePoint
 from learner_client.core.retry import Backoff
 from learner_client.model.handles import Published
 from learner_client.state.grants import Grant, Update
@@ -152,24 +153,26 @@ class Watcher:
     """Holds the newest verified published copy of every fragment.
 
     Args:
-        held: published copies from a saved state. Training waits until the watch has confirmed or
-            replaced them.
+        saved: the point to resume from. Training waits until the watch has confirmed or replaced
+            its published copies.
         saved_copy: returns a fragment's published copy from the checkpoint, if any. It blocks.
     """
 
     def __init__(
         self,
         link: LearnerLink,
-        held: Mapping[int, tuple[Version, Published]],
+        saved: ResumePoint | None,
         saved_copy: Callable[[Fragment], Published | None],
     ) -> None:
         self._link = link
-        self._held: Held = dict(held)
+        self._held: Held = {}
+        if saved is not None:
+            self._held = {p: (saved.versions[p], x) for p, x in saved.copies.items()}
         self._saved_copy = saved_copy
         self._candidates: Held = {}  # Each is kept until its fragment's first update.
         # A read goes on in its thread after a lost connection, and the next connection asks again.
         self._reading = threading.Lock()
-        self._maybe_outdated = set(held)  # fragments whose held copy may be older than the join
+        self._maybe_outdated = set(self._held)  # fragments whose copy may be older than the join
         self._run_tokens = 0
         self._backoff = Backoff()
 

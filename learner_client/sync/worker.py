@@ -206,7 +206,7 @@ class Worker:
         """
         link = self._link
         saved = self._states.saved
-        watcher = Watcher(link, {} if saved is None else saved.copies, self._states.saved_copy)
+        watcher = Watcher(link, saved, self._states.saved_copy)
         recoverer = self._states.create_recoverer(link, watcher)
         search = self._search
         admission = Admission(link, self._identity, saved)

@@ -35,7 +35,7 @@ def test_a_state_without_its_copies_keeps_the_local_progress_and_gets_the_copies
             learner.step(num_tokens=8)
             whole, trained = learner.state_dict(), model[1].weight.clone()
         saved = saved_state_from(whole)
-        saved.drop_copies()
+        saved.copies.clear()
         learner = Learner(model, learner_id="a", address=fleet.address)
         learner.load_state_dict(saved.to_dict())
         with learner:

@@ -59,7 +59,7 @@ def test_learner_state_has_the_versions_that_the_synchronizer_published():
     tensors = load_file(LOGGED / "learner.safetensors")
     assert tensors["xxh3"].all()
     saved = saved_state_from(tensors)
-    digests = [version.digest.hex() for version, _ in saved.published.values()]
+    digests = [version.digest.hex() for version in saved.versions.values()]
     assert {"local_step": saved.local_step, "digests": digests} == READINGS["learner"]
 
 

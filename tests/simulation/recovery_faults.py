@@ -98,7 +98,9 @@ class RecoveringLearner(SimulatedLearner):
             model.number, model.num_steps = state.data["number"], state.data["num_steps"]
             model.written_at = [state.data[str(x)] for x in range(len(model.written_at))]
             state.restore(module, moments, learner)
-            for fragment, (version, vector) in saved_state_from(state.learner).published.items():
+            saved = saved_state_from(state.learner)
+            for fragment, version in saved.versions.items():
+                vector = saved.copies.get(fragment)
                 self.held[fragment] = SimpleNamespace(version=version, vector=vector)
         return learner
 

@@ -196,14 +196,14 @@ def test_learners_beyond_the_plan_join_late_and_share_the_data():
 def is_published(scripted: ScriptedLearner) -> bool:
     """Whether the model equals the last published copy that it received."""
     parameters = ModuleParameters(scripted.model)
-    published = saved_state_from(scripted.learner.state_dict()).published
+    published = saved_state_from(scripted.learner.state_dict()).copies
     layout = scripted.learner._session.exchange.layout
     assert layout is not None
     equal = []
     for fragment in layout.fragments:
         local = torch.empty(fragment.num_elements)
         parameters.read_fragment(fragment, local)
-        equal.append(torch.equal(local, published[fragment.index][1]))
+        equal.append(torch.equal(local, published[fragment.index]))
     return all(equal)
 
 

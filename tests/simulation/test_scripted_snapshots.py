@@ -241,7 +241,7 @@ def test_updates_above_the_cut_wait_for_a_learner_that_has_not_recorded_yet(
     cut = seen["cut"]
     for index in EVERYBODY:
         saved = part_of(fleet, SnapshotName(1, cut), index)
-        steps = [version.global_step for version, _ in saved.published.values()]
+        steps = [version.global_step for version in saved.versions.values()]
         assert max(steps) <= cut
         assert saved.cut is not None
         assert saved.cut.name == SnapshotName(1, cut)
@@ -278,7 +278,7 @@ def test_pushes_accepted_above_the_cut_count_as_not_accepted(
     for index in EVERYBODY:
         saved = part_of(fleet, SnapshotName(1, 12), index)
         # Fragment 1 of round 13 was merged last in round 7; a resuming learner has trained since.
-        assert saved.published[1][0].global_step == 7
+        assert saved.versions[1].global_step == 7
         assert saved.counters.origins == saved.counters.applied_origins
         assert saved.counters.of(1).num_steps >= 6
 
@@ -325,5 +325,5 @@ def test_a_complete_snapshot_holds_nothing_above_its_cut_and_resumes_under_any_f
             saved = part_of(fleet, name, index)
             assert saved.cut is not None
             assert saved.cut.name == name
-            for version, _ in saved.published.values():
+            for version in saved.versions.values():
                 assert (version.term, version.global_step) <= (name.term, name.global_step)

@@ -146,7 +146,7 @@ async def test_restored_published_copy_is_freed_once_an_update_replaces_it():
         state = learner.state_dict()
     learner = make_learner(service, make_model())
     learner.load_state_dict(state)
-    restored = weakref.ref(learner._session.states.saved.published[1][1])
+    restored = weakref.ref(learner._session.states.saved.copies[1])
     async with learner:
         service.publish(1, 1, torch.ones(len(restored())))
         await until(lambda: learner.status.num_updates == 1)

@@ -95,9 +95,9 @@ async def test_a_checkpoint_is_captured_between_updates_before_and_after_the_cut
         saved = saved_state_from(state.learner)
         assert saved.cut is not None
         assert (saved.cut.name, saved.cut.num_tokens) == (SnapshotName(1, 10), 6)
-        assert [v.global_step for v, _ in saved.published.values()] == [0, 9, 10, 0]
-        assert torch.equal(saved.published[1][1], below)
-        assert torch.equal(saved.published[2][1], at)
+        assert [v.global_step for v in saved.versions.values()] == [0, 9, 10, 0]
+        assert torch.equal(saved.copies[1], below)
+        assert torch.equal(saved.copies[2], at)
         assert saved.local_step == 2
         assert state.data == {"lines": 7}
         twin = make_model(3)

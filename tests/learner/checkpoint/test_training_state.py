@@ -30,7 +30,8 @@ class Saved:
             fingerprint="ab" * 32,
             local_step=5,
             counters=Counters(1),
-            published={0: (version, vector)},
+            versions={0: version},
+            copies={0: vector},
         ).to_dict()
         self.loaded: dict[str, torch.Tensor] | None = None
 

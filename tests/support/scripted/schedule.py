@@ -268,7 +268,7 @@ class LearnerResult:
         changes: tuple[str, ...],
     ) -> LearnerResult:
         """Reads it off a learner between two steps."""
-        published = saved_state_from(learner.state_dict()).published
+        published = saved_state_from(learner.state_dict()).copies
         return cls(
             learner_id=learner_id,
             incarnation=str(learner.incarnation),
@@ -276,8 +276,7 @@ class LearnerResult:
             local_step=learner.local_step,
             model_sha256=_sha256(parameter.detach() for parameter in model.parameters()),
             published_digests=tuple(
-                copy_digest(bytes_of(copy.numpy())).hex()
-                for _, (_, copy) in sorted(published.items())
+                copy_digest(bytes_of(copy.numpy())).hex() for _, copy in sorted(published.items())
             ),
             pushes=dict(sorted(learner.status.pushes.items())),
             losses=losses,
