@@ -151,8 +151,8 @@ async def test_a_branch_continues_the_same_data_and_begins_other_data(tmp_path):
         branch_stores([store], "cool", None, source=theirs, choice="latest", salt=str(index))
         for is_restart in (False, True):
             async with running(store, 1, settings("cool", **data)) as branch:
-                leases, origin = branch.engine.core.state.data, branch.server.node.assembled.joins
-                assert origin.origin.restored_snapshot
+                leases = branch.engine.core.state.data
+                assert branch.engine.origin.restored_snapshot
                 if data and not is_restart:
                     assert (leases.totals.merged > 0, leases.totals.leased) == (data == LEASES, 0)
                 # A script may name its parent's folder in its code.
