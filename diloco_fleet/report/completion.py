@@ -11,7 +11,7 @@ from decoupled_diloco.storage.records import list_records
 from decoupled_diloco.storage.store_format import STORES_OF_A_RUN, group_name
 from diloco_fleet.local.settings import stored_fleet
 from diloco_fleet.report.evidence import curve_files, from_hub, read_curves
-from diloco_fleet.report.records import last_outcome, last_round, tokens_at_completion
+from diloco_fleet.report.records import last_outcome, last_round, synchronizer_tails
 from diloco_fleet.run_files import RunFiles
 
 
@@ -55,9 +55,15 @@ def is_complete(files: RunFiles, run: RunSettings) -> bool:
 
 def _reached(files: RunFiles, run: RunSettings) -> int:
     """Returns how far a run has come, in the unit of its length."""
-    if run.total_tokens:
-        return tokens_at_completion(files.metrics)
-    return newest.global_step if (newest := last_round(files.metrics)) else 0
+    if not run.total_tokens:
+        return newest.global_step if (newest := last_round(files.metrics)) else 0
+    # Only a leader's completion tells the tokens, and only if no round has followed it.
+    tails = synchronizer_tails(files.metrics)
+    end = max(tails.hub_marks("complete"), key=lambda x: x.time, default=None)
+    if end is None or any(x.time > end.time for x in tails.rounds):
+        return 0
+    num_tokens = end.values.get("num_tokens")
+    return num_tokens if isinstance(num_tokens, int) else 0
 
 
 def describe_completion(files: RunFiles, run: RunSettings, command: Sequence[str]) -> str:

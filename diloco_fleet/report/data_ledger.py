@@ -5,12 +5,11 @@ for that, so the leader checks their ranges itself, and journals the sums with i
 """
 
 from collections import Counter
-from collections.abc import Iterable
-from dataclasses import dataclass, replace
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
 
 from decoupled_diloco.telemetry.records import RoundData
 from decoupled_diloco.values.data_sources import BY_CONTENTS
-from diloco_fleet.report.records import RunMetrics
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -47,30 +46,8 @@ class DataLedger:
     set_aside: tuple[tuple[int, int, int], ...] = ()
 
 
-def compute_ledger(rounds: Iterable[RoundData | None]) -> DataLedger | None:
-    """Sums the rounds of the final lineage, given in order; None if no data was leased."""
-    lines = [line for line in rounds if line is not None]
-    if not lines:
-        return None
-    last = lines[-1]
-    listed = [entry for line in lines for entry in line.ranges]
-    set_aside = tuple(entry for line in lines for entry in line.set_aside)
-    merged = last.merged - count_samples(set_aside)
-    return DataLedger(
-        passes=last.issued / last.length if last.length else None,
-        leased=last.issued,
-        merged=merged,
-        open=last.leased + last.free,
-        returned=last.returned,
-        twice=_count_twice(listed),
-        skipped=max(x.unaccounted for x in lines),
-        unlisted=merged - count_samples(listed),
-        set_aside=set_aside,
-    )
-
-
 @dataclass(frozen=True, slots=True)
-class _NamedSums:
+class NamedSums:
     """Samples of all named sources. Only ``twice`` begins anew in each term."""
 
     issued: int
@@ -80,22 +57,32 @@ class _NamedSums:
     twice: int
 
 
-def add_named_sources(ledger: DataLedger | None, metrics: RunMetrics) -> DataLedger | None:
-    """Adds them to the default source's ledger. A fault counts in whichever term it occurred."""
-    by_term = metrics.accounts("named_data", _NamedSums)
-    if ledger is None or not by_term:
-        return ledger
-    last = by_term[-1]
-    skipped = max(abs(x.issued - (x.merged - x.twice) - x.open) for x in by_term)
-    return replace(
-        ledger,
-        passes=None,
-        leased=ledger.leased + last.issued,
-        merged=ledger.merged + last.merged,
-        open=ledger.open + last.open,
-        returned=ledger.returned + last.returned,
-        twice=ledger.twice + sum(x.twice for x in by_term),
-        skipped=ledger.skipped + skipped,
+def compute_ledger(
+    rounds: Iterable[RoundData | None], by_term: Sequence[NamedSums] = ()
+) -> DataLedger | None:
+    """Sums the rounds of the final lineage and the named sources; None if no data was leased.
+
+    Both are given in order. A fault counts in whichever term it occurred.
+    """
+    lines = [line for line in rounds if line is not None]
+    if not lines:
+        return None
+    last = lines[-1]
+    named = by_term[-1] if by_term else NamedSums(0, 0, 0, 0, 0)
+    listed = [entry for line in lines for entry in line.ranges]
+    set_aside = tuple(entry for line in lines for entry in line.set_aside)
+    merged = last.merged - count_samples(set_aside)
+    skipped = max((abs(x.issued - (x.merged - x.twice) - x.open) for x in by_term), default=0)
+    return DataLedger(
+        passes=last.issued / last.length if last.length and not by_term else None,
+        leased=last.issued + named.issued,
+        merged=merged + named.merged,
+        open=last.leased + last.free + named.open,
+        returned=last.returned + named.returned,
+        twice=_count_twice(listed) + sum(x.twice for x in by_term),
+        skipped=max(x.unaccounted for x in lines) + skipped,
+        unlisted=merged - count_samples(listed),
+        set_aside=set_aside,
     )
 
 

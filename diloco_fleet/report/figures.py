@@ -10,13 +10,13 @@ from itertools import accumulate, pairwise
 from typing import Any
 
 from decoupled_diloco.telemetry.blocks import RoundBlock, StepBlock
-from decoupled_diloco.telemetry.records import Evaluation, SiteTotals
+from decoupled_diloco.telemetry.records import SiteTotals
 from decoupled_diloco.telemetry.stepping import Interval, clip, length, stepping_intervals, union
 from decoupled_diloco.telemetry.waits import Waits, WaitTime
 from decoupled_diloco.values.curves import Curve, Point
 from decoupled_diloco.values.data_sources import ENDLESS
 from decoupled_diloco.values.work import Work
-from diloco_fleet.report.data_ledger import DataLedger, add_named_sources, compute_ledger
+from diloco_fleet.report.data_ledger import DataLedger, NamedSums, compute_ledger
 from diloco_fleet.report.evidence import Evidence
 from diloco_fleet.report.lineage import (
     LeaderChange,
@@ -325,13 +325,18 @@ def compute_report(run: Evidence) -> Report:
     num_synced = num_fragments and num_parameters / num_fragments * num_live
     restarts = count_restarts(metrics)
     warnings = run_warnings(metrics)
+    evaluations = metrics.evaluations
+    newest = max(evaluations, key=lambda x: x.global_step, default=None)
     return Report(
         run_id=run.run_id,
         outcome=run.outcome,
         first_step=run.first_step,
         has_journals=run.has_journals,
         newest_loss=max(run.curves.training, default=None),
-        **_evaluation_fields(metrics.evaluations),
+        evaluation_loss_before=next((x.loss for x in evaluations if x.global_step == 0), None),
+        evaluation_loss_after=newest.loss if newest else None,
+        evaluation_accuracy=newest.accuracy if newest else None,
+        evaluation_global_step=newest.global_step if newest else None,
         **_work_fields(metrics, rounds, num_stepped, max(num_fragments, 1)),
         rounds=rounds[-1].global_step if rounds else run.first_step,
         rounds_lost=count_lost_rounds(metrics),
@@ -366,7 +371,7 @@ def compute_report(run: Evidence) -> Report:
 
 
 def _ledger(run: Evidence, rounds: Sequence[RoundBlock]) -> DataLedger | None:
-    ledger = add_named_sources(compute_ledger(entry.data for entry in rounds), run.metrics)
+    ledger = compute_ledger((x.data for x in rounds), run.metrics.accounts("named_data", NamedSums))
     # Learners hold their reserves until a budget is spent, but a run of passes must end with none.
     has_budget = any(map(run.settings.get("run", {}).get, ("total_tokens", "total_global_steps")))
     if ledger and has_budget and run.outcome == "complete":
@@ -497,18 +502,6 @@ def _layout(metrics: RunMetrics) -> tuple[int, int]:
         return int(values["num_parameters"]), int(values["num_fragments"])
     earlier = (fragment for x in metrics.summaries.values() for fragment in x.fragments)
     return 0, len({*earlier, *(entry.fragment for entry in metrics.rounds)})
-
-
-def _evaluation_fields(evaluations: Sequence[Evaluation]) -> dict[str, Any]:
-    """Returns the report's fields on the initial weights and on the newest published copy."""
-    seed = next((entry for entry in evaluations if entry.global_step == 0), None)
-    last = max(evaluations, key=lambda entry: entry.global_step, default=None)
-    return {
-        "evaluation_loss_before": seed.loss if seed else None,
-        "evaluation_loss_after": last.loss if last else None,
-        "evaluation_accuracy": last.accuracy if last else None,
-        "evaluation_global_step": last.global_step if last else None,
-    }
 
 
 def _ratio(dividend: float, divisor: float | None) -> float | None:

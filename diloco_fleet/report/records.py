@@ -170,21 +170,12 @@ def last_round(folder: Path) -> Round | None:
 
     None without any near the end of the synchronizers' files.
     """
-    rounds = _synchronizer_tails(folder).rounds
+    rounds = synchronizer_tails(folder).rounds
     return rounds[-1] if rounds else None
 
 
-def tokens_at_completion(folder: Path) -> int:
-    """Returns the tokens with which a leader completed the run; 0 if a round has followed."""
-    tails = _synchronizer_tails(folder)
-    end = max(tails.hub_marks("complete"), key=lambda x: x.time, default=None)
-    if end is None or any(x.time > end.time for x in tails.rounds):
-        return 0
-    num_tokens = end.values.get("num_tokens")
-    return num_tokens if isinstance(num_tokens, int) else 0
-
-
-def _synchronizer_tails(folder: Path) -> RunMetrics:
+def synchronizer_tails(folder: Path) -> RunMetrics:
+    """Reads only the last lines of the synchronizers' journals."""
     paths = {x: folder / f"{x}{_SUFFIX}" for x in _processes(folder) if is_synchronizer(x)}
     return parse_metrics({x: _tail(path, _SYNCHRONIZER_TAIL_BYTES) for x, path in paths.items()})
 

@@ -70,7 +70,7 @@ def status_message(engine: Engine) -> pb.GetStatusResponse:
         warnings=engine.warnings.to_messages(),
         sites=_sites(engine),
         curves=engine.curves.sketch(),
-        health=health_to(verdict),
+        health=pb.RunHealth(**verdict._asdict()),
     )
 
 
@@ -106,11 +106,6 @@ def leader_write_limit_s(engine: Engine) -> float:
     """Returns the time after which a write to the leader's store hangs, in seconds."""
     layout = engine.layout if engine.shards is None else None
     return write_limit_s(layout, is_whole_model=not engine.state.seeded)
-
-
-def health_to(verdict: Verdict) -> pb.RunHealth:
-    """Returns a verdict as a message."""
-    return pb.RunHealth(state=verdict.state, reason=verdict.reason, message=verdict.message)
 
 
 def _waits(engine: Engine, of_core: Sequence[tuple[Waiting, float]], now: float) -> list[pb.Wait]:

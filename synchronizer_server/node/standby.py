@@ -29,13 +29,13 @@ from synchronizer_server.core.election import NO_RECORD, Role
 from synchronizer_server.core.forks import with_term_end
 from synchronizer_server.core.health.verdict import (
     PATIENCE_S,
+    State,
     Verdict,
-    judge_standby,
+    judge_store,
     write_limit_s,
 )
 from synchronizer_server.election.leadership import Election
 from synchronizer_server.leader.dependencies import Resources
-from synchronizer_server.leader.status import health_to
 from synchronizer_server.node.assembly import Loaded
 from synchronizer_server.node.handover import Offers
 from synchronizer_server.replication.follower import Follower
@@ -271,20 +271,23 @@ class StandbyCopy:
             versions=held_to(dict(enumerate(record.versions))) if record is not None else [],
             newest_protocol_version=ours().newest,
             shards=shard_statuses(self._resources.shards),
-            health=health_to(self._judge()),
+            health=pb.RunHealth(**self._judge()._asdict()),
         )
 
     def _judge(self) -> Verdict:
+        """Returns the verdict of a process that does not lead, and so cannot see the run merge."""
         leadership = self._election.leadership
         core = leadership.core
+        if verdict := judge_store(self._resources.store_hang(), self._follower.store_failure):
+            return verdict
+        if core.role is Role.LEADING:  # It has won a term, which it does not serve yet.
+            return Verdict(State.STARTING, "beginning", core.why_waiting)
+        if self._follower.notice.is_run_complete:
+            return Verdict(State.IDLE, "complete", "the run is complete")
         silent_s = self.silent_s() if self._follower.streaming else None
         is_heard = silent_s is not None and silent_s < self._run.lease_timeout_s
-        return judge_standby(
-            leader=core.highest.text if is_heard or leadership.sees_live_leader else "",
-            why_waiting=core.why_waiting,
-            is_elected=core.role is Role.LEADING,
-            is_new=self._follower.record is None and leadership.waiting_seconds() < PATIENCE_S,
-            store_hang=self._resources.store_hang(),
-            store_failure=self._follower.store_failure,
-            is_complete=self._follower.notice.is_run_complete,
-        )
+        if (is_heard or leadership.sees_live_leader) and (leader := core.highest.text):
+            return Verdict(State.FOLLOWING, "following", f"{leader}, and judges the run's health")
+        is_new = self._follower.record is None and leadership.waiting_seconds() < PATIENCE_S
+        message = f"this synchronizer knows no leader: {core.why_waiting}"
+        return Verdict(State.STARTING if is_new else State.STALLED, "no_leader", message)

@@ -19,10 +19,8 @@ class Totals:
     """Counts rounds, pushes and bytes, and derives participation and measured H.
 
     Attributes:
-        num_rounds: rounds published.
-        num_contributions: sum of their contributors.
+        contributors: the published rounds by their number of contributors.
         num_live: sum of the learners live in them.
-        contributors: rounds by number of contributors.
         answers: answers to pushes, by outcome and reason code (empty for the accepted).
         measured_h_sum: sum of measured H over the rounds that have one.
         measured_h_rounds: number of those rounds.
@@ -31,10 +29,8 @@ class Totals:
         bytes_by_codec: all bytes, by leg (push, update, observer) and codec.
     """
 
-    num_rounds: int = 0
-    num_contributions: int = 0
-    num_live: int = 0
     contributors: Counter[int] = field(default_factory=Counter)
+    num_live: int = 0
     answers: Counter[tuple[Outcome, str]] = field(default_factory=Counter)
     measured_h_sum: float = 0.0
     measured_h_rounds: int = 0
@@ -61,8 +57,6 @@ class Totals:
     def record_round(self, summary: RoundSummary) -> None:
         """Counts a published round."""
         contributors = len(summary.contributions)
-        self.num_rounds += 1
-        self.num_contributions += contributors
         # A contributor may have died before the live learners were counted.
         self.num_live += max(len(summary.live), contributors)
         self.contributors[contributors] += 1
@@ -71,13 +65,9 @@ class Totals:
             self.measured_h_rounds += 1
 
     @property
-    def pushes_by_reason(self) -> dict[str, int]:
-        """Pushes that were dropped or refused, by reason code."""
-        found: Counter[str] = Counter()
-        for (outcome, reason), number in self.answers.items():
-            if outcome is not Outcome.ACCEPTED:
-                found[reason] += number
-        return dict(found)
+    def num_contributions(self) -> int:
+        """Contributors, summed over the rounds."""
+        return sum(size * num_rounds for size, num_rounds in self.contributors.items())
 
     @property
     def participation(self) -> float:
@@ -92,12 +82,16 @@ class Totals:
     def to_message(self, tokens_merged: int) -> admin_pb2.Totals:
         """Returns the totals as a protobuf message."""
         most = max(self.contributors, default=0)
+        rejected: Counter[str] = Counter()
+        for (outcome, reason), number in self.answers.items():
+            if outcome is not Outcome.ACCEPTED:
+                rejected[reason] += number
         return admin_pb2.Totals(
-            rounds=self.num_rounds,
+            rounds=self.contributors.total(),
             contributions=self.num_contributions,
             live=self.num_live,
             contributors_histogram=[self.contributors[i] for i in range(most + 1)],
-            pushes_by_reason=self.pushes_by_reason,
+            pushes_by_reason=rejected,
             tokens_merged=tokens_merged,
             bytes_up=self.bytes_up.total(),
             bytes_down=self.bytes_down.total(),

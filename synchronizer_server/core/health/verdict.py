@@ -141,39 +141,13 @@ def _judge_rounds(state: CoreState, seen: Observed) -> Verdict:
     return _judge_merging_run(state, seen)
 
 
-def judge_standby(
-    *,
-    leader: str,
-    why_waiting: str,
-    is_elected: bool,
-    is_new: bool,
-    store_hang: str,
-    store_failure: str = "",
-    is_complete: bool = False,
-) -> Verdict:
-    """Returns the verdict of a synchronizer that does not lead, and so cannot see the run merge.
-
-    Args:
-        leader: describes a leader that is known to be alive; empty without one.
-        why_waiting: why this process does not lead.
-        is_elected: True if it has won a term, which it does not serve yet.
-        is_new: True if its store is empty and it has only just started.
-        store_hang: describes a write to its store that hangs; empty if none does.
-        store_failure: reason code of the last write to its store; empty if it succeeded.
-        is_complete: True if the leader's last notice called the run complete.
-    """
-    if store_hang:
-        return Verdict(State.STALLED, STORE_HANGS, store_hang)
-    if store_failure:
-        return Verdict(State.STALLED, "store_failing", describe_store_failure(store_failure))
-    if is_elected:
-        return Verdict(State.STARTING, "beginning", why_waiting)
-    if is_complete:
-        return Verdict(State.IDLE, "complete", "the run is complete")
-    if leader:
-        return Verdict(State.FOLLOWING, "following", f"{leader}, and judges the run's health")
-    message = f"this synchronizer knows no leader: {why_waiting}"
-    return Verdict(State.STARTING if is_new else State.STALLED, "no_leader", message)
+def judge_store(hang: str, failure: str) -> Verdict | None:
+    """Returns the verdict on a store that hangs or fails, in any role. See `Observed`."""
+    if hang:
+        return Verdict(State.STALLED, STORE_HANGS, hang)
+    if failure:
+        return Verdict(State.STALLED, "store_failing", describe_store_failure(failure))
+    return None
 
 
 def describe_store_failure(reason: str) -> str:
@@ -246,10 +220,8 @@ def _describe_end(state: CoreState) -> str:
 
 
 def _store_cause(state: CoreState, seen: Observed) -> _Cause | None:
-    if seen.store_hang:
-        return _Cause(STORE_HANGS, seen.store_hang)
-    if seen.store_failure:
-        return _Cause("store_failing", describe_store_failure(seen.store_failure))
+    if verdict := judge_store(seen.store_hang, seen.store_failure):
+        return _Cause(verdict.reason, verdict.message)
     if state.seed_forbidden and not state.seeded:
         return next((_waits_for(x) for x in seen.waits if x.reason == "store_lost"), None)
     return None
