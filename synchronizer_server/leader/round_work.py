@@ -137,9 +137,8 @@ class RoundWork:
         versions[fragment] = merged.update.result
         entries = NO_ENTRIES if merged.entry is None else {fragment: merged.entry}
         try:
-            with term.timings.writing(began):
-                record = self._record(versions, summary)
-                persisted = await self._store(record, {fragment: merged.state}, entries, write_tape)
+            record = self._record(versions, summary)
+            persisted = await self._store(record, {fragment: merged.state}, entries, write_tape)
         except DilocoError as error:
             # Retrying does not bring a removed store back. Without a standby, the leader stays up
             # because its memory holds the only copy.
@@ -283,11 +282,10 @@ class RoundWork:
         term = self._term
         states = dict(sorted(term.fragments.seed.items()))
         try:
-            with term.timings.writing(term.clock()):
-                versions = await term.tensors_runner.submit(
-                    lambda: [Version(term.state.term, 0, x.digest()) for x in states.values()]
-                )
-                persisted = await self._store(self._record(versions, None), states)
+            versions = await term.tensors_runner.submit(
+                lambda: [Version(term.state.term, 0, x.digest()) for x in states.values()]
+            )
+            persisted = await self._store(self._record(versions, None), states)
         except DilocoError as error:
             term.handle(self._persist_failed(0, error))
             return

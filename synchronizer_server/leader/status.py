@@ -16,7 +16,6 @@ from synchronizer_server.core.health.verdict import (
     Observed,
     State,
     Verdict,
-    describe_hang,
     judge_leader,
     write_limit_s,
 )
@@ -81,8 +80,6 @@ def judge_engine(engine: Engine, waits: Sequence[Waiting], now: float) -> Verdic
     replicas = engine.replicas
     stalls = engine.health.stalls
     lacks_lease_store = replicas is not None and not replicas.leadership.lease_store_answers
-    since = timings.writing_since
-    commit_hang = "" if since is None else describe_hang(now - since, leader_write_limit_s(engine))
     seen = Observed(
         now=now,
         began_at=engine.started_at,
@@ -91,7 +88,7 @@ def judge_engine(engine: Engine, waits: Sequence[Waiting], now: float) -> Verdic
         usual_sync_s=median_low(timings.recent_syncs_s or [0.0]),
         waits=waits,
         store_failure=str(timings.store_failure or ""),
-        store_hang=commit_hang or engine.store_hang(),
+        store_hang=engine.store_hang(),
         stalled={x.learner_id for x in state.roster.live() if stalls.stalled_s(x.learner_id, now)},
         warnings=engine.warnings.open_reasons(),
         failures=engine.warnings.failures(),

@@ -1,10 +1,9 @@
 """Durations and failures of the leader's work. They are only reported and never affect it."""
 
 import asyncio
-import contextlib
 import math
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -113,7 +112,6 @@ class Timings:
         published_at: when that was, seconds of the monotonic clock.
         recent_syncs_s: the ``sync`` of the last few rounds, seconds.
         recent_gaps_s: the times between the last rounds' publications, seconds.
-        writing_since: when the current write of a round or the seed began; None without one.
         store_failure: why the last write to the store failed; None if it succeeded.
         membership_failure: why the last membership call failed; None if it succeeded.
     """
@@ -126,18 +124,8 @@ class Timings:
     published_at: float | None = None
     recent_syncs_s: deque[float] = field(default_factory=lambda: deque(maxlen=_RECENT_ROUNDS))
     recent_gaps_s: deque[float] = field(default_factory=lambda: deque(maxlen=_PACE_ROUNDS))
-    writing_since: float | None = None
     store_failure: Reason | None = None
     membership_failure: Reason | None = None
-
-    @contextlib.contextmanager
-    def writing(self, now: float) -> Iterator[None]:
-        """Marks the write of a round or the seed to the store, so that a hang can be named."""
-        self.writing_since = now
-        try:
-            yield
-        finally:
-            self.writing_since = None
 
     def record_grace(self, round_: Round | None) -> None:
         """Records the grace time of a round that is about to merge. A rollback has none."""

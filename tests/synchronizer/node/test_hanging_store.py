@@ -86,7 +86,7 @@ async def test_a_hang_shows_in_probes_page_and_metrics_until_the_write_returns(
         works.clear()
         held = asyncio.create_task(fleet.round())
         try:
-            await until(lambda: fleet.engine.timings.writing_since)
+            await until(lambda: any(x.state == "persisting" for x in fleet.engine.state.rounds))
             watch = fleet.replica.server._store_watch
             await until(lambda: watch._limit_s < math.inf)
             assert [(await get(path))[0] for path in PROBES] == [200] * 3
