@@ -8,7 +8,7 @@ import textwrap
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final
 
 import click
 import yaml
@@ -19,7 +19,7 @@ from decoupled_diloco import open_files
 from decoupled_diloco.config.fields import settings_of, with_unit
 from decoupled_diloco.config.flags import GroupedCommand
 from decoupled_diloco.config.loading import click_options, load_settings
-from decoupled_diloco.config.spellings import DAY_S, TIME, TOKENS
+from decoupled_diloco.config.spellings import TIME, TOKENS
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.files import write_atomically
 from decoupled_diloco.layout import MAX_SHARDS
@@ -35,14 +35,12 @@ from diloco_fleet.planning.model import CODEC_BITS, COUNT, RATE, FleetModel
 from diloco_fleet.planning.options import fleet_options, load_fleet
 from diloco_fleet.planning.planner import (
     Option,
+    Plan,
     Survey,
     best_of_each,
     chosen_settings,
     explain_choice,
     learner_settings,
-    passed_over,
-    recommend,
-    tokens_per_second,
 )
 from diloco_fleet.planning.ranks import (
     ALONE,
@@ -50,10 +48,9 @@ from diloco_fleet.planning.ranks import (
     STATE_COPY_BYTES,
     Hosts,
     RankLoad,
-    hub_connections,
 )
-from diloco_fleet.planning.site_shards import SiteShards, SiteSizing, offer_site_shards, size_site
-from diloco_fleet.planning.sizing import Hub, MatrixLoad, Sizing, size_hub
+from diloco_fleet.planning.site_shards import SiteShards, SiteSizing
+from diloco_fleet.planning.sizing import Hub, MatrixLoad, Sizing
 from diloco_fleet.report.plots import new_figure, save_figure
 from diloco_fleet.view.learner_table import size
 from synchronizer_server.capacity import costs
@@ -96,34 +93,6 @@ _MEASURED: Final = {
     "rank_alone": ALONE._asdict(),
     "rank_exchange": EXCHANGE._asdict(),
 }
-
-
-class _Plan(NamedTuple):
-    """The input and the results. ``sized`` is ``best``, or another option if there is none."""
-
-    model: FleetModel
-    run: RunSettings
-    hub: Hub
-    hosts: Hosts
-    options: Sequence[Option]
-    best: Option | None
-    sized: Option
-    sizing: Sizing
-    site: SiteSizing | None
-    site_shards: SiteShards | None
-
-    @property
-    def chosen(self) -> RunSettings:
-        """The settings of the sized option, with the run's length."""
-        return self.with_length(self.sized.applied_to(self.run))
-
-    def with_length(self, run: RunSettings) -> RunSettings:
-        """Returns an option's settings with the run's length, which the survey leaves out."""
-        return replace(
-            run, total_global_steps=self.run.total_global_steps, total_tokens=self.run.total_tokens
-        )
-
-
 _SIZING_OPTIONS: Final = (
     *("params", "chips", "sites", "step", "link", "latency", "recipe", "total_tokens"),
     *("batch_size", "sequence_length", "learners", "quorums", "intervals", "codecs"),
@@ -199,48 +168,42 @@ def command(
         raise UsageError(
             Reason.CONFIG_CONFLICT, "no M is as large as -K and --stragglers need; give a larger -M"
         )
-    options = [x for x in options if x.num_learners >= (sites or 1)] or options
-    best = recommend(options)
-    sized = best or best_of_each(options)[0]
-    sizing = size_hub(model, sized.applied_to(run), usable)
-    site = size_site(sized.applied_to(run), sizing, usable, sites) if sites else None
-    wanted = [x for x in (*passed_over(options, sized), sized) if not x.rank.shortages(hosts)]
-    offers = (offer_site_shards(model, x.applied_to(run), usable, sites) for x in wanted)
-    offer = next(filter(None, offers), None)
-    plan = _Plan(model, run, hub, hosts, options, best, sized, sizing, site, offer)
+    plan = Plan(survey, options)
+    assumed = _assumptions(model, run, hub, hosts)
     if as_json:
         click.echo(json.dumps(_document(plan), indent=2))
     else:
+        click.echo(f"{assumed}\nThis is for the recipe {run.recipe}.\n")
         _print(plan, show_all=show_all)
     if png is not None:
-        save_figure(_draw(model, options, best), png)
+        save_figure(_draw(model, plan.options, plan.best), png)
     if values_file is not None:
-        _write_values(values_file, plan, sites)
+        _write_values(values_file, plan, assumed)
         click.echo(f"\nThe values for the Helm chart are in {values_file}.", err=as_json)
 
 
-def _document(plan: _Plan) -> dict[str, object]:
+def _document(plan: Plan) -> dict[str, object]:
     parts = {"rank": asdict(plan.sized.rank), "site": plan.site and asdict(plan.site)}
     return {
         "recipe": plan.run.recipe,
         "recommended": plan.best and asdict(plan.best),
         "flags": plan.best and _flags(plan),
-        "reasons": plan.best and explain_choice(plan.options, plan.best, plan.run),
+        "reasons": plan.best and explain_choice(plan, plan.best),
         "options": [asdict(x) for x in plan.options],
         "sizing": asdict(plan.sizing) | parts,
-        "site_shards": plan.site_shards and _site_shards_document(plan, plan.site_shards),
-        "unused_chips": _unused_chips(plan),
-        "open_files": open_files.limit_for(_connections(plan)),
+        "site_shards": plan.site_shards and _site_shards_document(plan.site_shards),
+        "unused_chips": plan.unused_chips,
+        "open_files": open_files.limit_for(plan.num_connections),
         "measured": _MEASURED,
-        **({"days": _days(plan)} if plan.run.total_tokens else {}),
+        **({"days": plan.days()} if plan.run.total_tokens else {}),
     }
 
 
-def _site_shards_document(plan: _Plan, layout: SiteShards) -> dict[str, object]:
+def _site_shards_document(layout: SiteShards) -> dict[str, object]:
     return {
         "sync_interval": layout.run.sync_interval,
         "codec": layout.run.codec_up,
-        "flags": _synchronizer_flags(plan.with_length(layout.run)),
+        "flags": _synchronizer_flags(layout.run),
         **{name: value for name, value in asdict(layout).items() if name != "run"},
     }
 
@@ -253,7 +216,7 @@ def _learner_flags(run: RunSettings) -> list[str]:
     return [x for name, value in learner_settings(run).items() for x in (f"--{name}", value)]
 
 
-def _flags(plan: _Plan) -> list[str]:
+def _flags(plan: Plan) -> list[str]:
     """Returns the flags that give `diloco run` the chosen settings and the sized hub."""
     flags = _synchronizer_flags(plan.chosen) + _learner_flags(plan.chosen)
     if plan.sizing.shard:
@@ -263,16 +226,7 @@ def _flags(plan: _Plan) -> list[str]:
     return flags
 
 
-def _connections(plan: _Plan) -> int:
-    num_ranks = plan.sized.rank.num_ranks if plan.hosts.rank_routes else 1
-    return hub_connections(plan.sized.num_learners, num_ranks)
-
-
-def _unused_chips(plan: _Plan) -> int:
-    return int(plan.model.chips) - plan.sized.num_learners * plan.sized.rank.num_ranks
-
-
-def _caveats(plan: _Plan) -> Iterator[str]:
+def _caveats(plan: Plan) -> Iterator[str]:
     """Yields a paragraph each on islands that shrink, idle chips or links, and open files."""
     model = plan.model
     sized = plan.sized
@@ -282,7 +236,7 @@ def _caveats(plan: _Plan) -> Iterator[str]:
             f"--downscale {model.downscale:g} s. That needs data leases, and min_nodes or the "
             "chart's learner.minPods. Otherwise pass --no-elastic."
         )
-    if unused := _unused_chips(plan):
+    if unused := plan.unused_chips:
         yield (
             f"With one chip per rank, M = {sized.num_learners} learners of "
             f"{sized.rank.num_ranks:,} ranks leave {unused:,} of the {model.chips:,.0f} chips "
@@ -294,7 +248,7 @@ def _caveats(plan: _Plan) -> Iterator[str]:
             f"fill only {_per_s(sized.usable_bits_per_s)} of its link, which the table "
             "takes into account. More --shards add connections."
         )
-    count = _connections(plan)
+    count = plan.num_connections
     if (limit := open_files.limit_for(count)) > open_files.USUAL_LIMIT:
         yield (
             f"Each process of the hub takes about {count:,} connections, so it needs a hard limit "
@@ -302,15 +256,9 @@ def _caveats(plan: _Plan) -> Iterator[str]:
         )
 
 
-def _days(plan: _Plan) -> float | None:
-    """Returns how long ``total_tokens`` take; None if no simulated step was completed."""
-    rate = tokens_per_second(plan.model, plan.sized.applied_to(plan.run))
-    return plan.run.total_tokens / rate / DAY_S if rate else None
-
-
-def _length_text(plan: _Plan) -> str:
+def _length_text(plan: Plan) -> str:
     model = plan.model
-    if (days := _days(plan)) is None:
+    if (days := plan.days()) is None:
         return "No step was completed, so the run's days are unknown; give a longer --duration."
     time = f"{days:,.1f} days" if days >= 1 else f"{24 * days:.2g} hours"
     return textwrap.fill(
@@ -322,35 +270,35 @@ def _length_text(plan: _Plan) -> str:
     )
 
 
-def _print(plan: _Plan, *, show_all: bool) -> None:
-    model, run, hub, hosts, options, best, sized, sizing, site, site_shards = plan
+def _print(plan: Plan, *, show_all: bool) -> None:
+    options = plan.options
+    best = plan.best
     # A fixed width keeps a narrow terminal from truncating numbers.
-    click.echo(f"{_assumptions(model, run, hub, hosts)}\nThis is for the recipe {run.recipe}.\n")
     Console(width=160).print(_table(options if show_all else best_of_each(options), best))
-    click.echo(f"\n{_LEGEND}\n\n{_advice(model, options, best)}")
+    click.echo(f"\n{_LEGEND}\n\n{_advice(plan.model, options, best)}")
     if best is not None:
-        for reason in explain_choice(options, best, run):
+        for reason in explain_choice(plan, best):
             click.echo(textwrap.fill(f"- {reason}", 100, subsequent_indent="  "))
         click.echo(f"Flags for `diloco run`:\n  {shlex.join(_flags(plan))}")
-    click.echo(f"\n{_shards_text(sizing, run)}\n")
-    Console(width=160).print(_sizing_table(sizing))
-    click.echo(f"\n{_rank_text(sized.rank, hosts)}\n")
+    click.echo(f"\n{_shards_text(plan.sizing, plan.run)}\n")
+    Console(width=160).print(_sizing_table(plan.sizing))
+    click.echo(f"\n{_rank_text(plan.sized.rank, plan.hosts)}\n")
     for text in _caveats(plan):
         click.echo(f"{textwrap.fill(text, 100, break_on_hyphens=False)}\n")
-    if site is not None:
-        click.echo(f"{_site_text(site)}\n")
-    if site_shards is not None:
-        _print_site_shards(plan, site_shards)
-    if run.total_tokens:
+    if plan.site is not None:
+        click.echo(f"{_site_text(plan.site)}\n")
+    if plan.site_shards is not None:
+        _print_site_shards(plan.site_shards)
+    if plan.run.total_tokens:
         click.echo(f"{_length_text(plan)}\n")
-    click.echo(_sources_text(sizing))
+    click.echo(_sources_text(plan.sizing))
 
 
-def _print_site_shards(plan: _Plan, layout: SiteShards) -> None:
+def _print_site_shards(layout: SiteShards) -> None:
     sizing = layout.sizing
     click.echo(f"{_site_shards_text(layout)}\n")
     Console(width=160).print(_sizing_table(sizing))
-    flags = shlex.join(_synchronizer_flags(plan.with_length(layout.run)))
+    flags = shlex.join(_synchronizer_flags(layout.run))
     click.echo(
         f"\nFlags for `diloco-synchronizer serve`, beside its {sizing.num_shards} "
         f"--shard-addresses:\n  {flags}"
@@ -376,27 +324,17 @@ def _check_values_file(path: Path, model: FleetModel, flags: Mapping[str, object
     raise UsageError(Reason.CONFIG_CONFLICT, why)
 
 
-def _write_values(path: Path, plan: _Plan, sites: int | None) -> None:
-    model, run, hub, hosts, _, best, sized, sizing, site, _ = plan
-    if sizing.shortages() or best is None:
+def _write_values(path: Path, plan: Plan, assumed: str) -> None:
+    sizing = plan.sizing
+    if sizing.shortages() or plan.best is None:
         why = "no option is recommended; try a faster --link, a higher -H or more --ranks"
         if sizing.shortages():
             needed = max(sizing.shards_needed.values())
             why = f"the hub needs {needed} shards; give more --shards, larger ones, or a higher -H"
         raise UsageError(Reason.CONFIG_CONFLICT, f"no values were written, because {why}")
-    values = chart_values(
-        model,
-        plan.chosen,
-        sizing,
-        sized.rank,
-        gpus_per_node=hosts.gpus_per_node,
-        hub=hub,
-        num_sites=sites,
-        site=site,
-    )
-    assumed = textwrap.fill(_assumptions(model, run, hub, hosts), 98, break_on_hyphens=False)
+    assumed = textwrap.fill(assumed, 98, break_on_hyphens=False)
     text = textwrap.indent(f"{_VALUES_NOTE}\n{assumed}\n", "# ")
-    text += yaml.safe_dump(values, sort_keys=False, default_flow_style=None, width=100)
+    text += yaml.safe_dump(chart_values(plan), sort_keys=False, default_flow_style=None, width=100)
     write_atomically(path, lambda temporary: temporary.write_text(text))
 
 

@@ -7,7 +7,7 @@ from typing import Any, Final
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.settings import RunSettings
 from diloco_fleet.planning.model import MOST_OF_LINK, FleetModel
-from diloco_fleet.planning.planner import chosen_settings, learner_settings
+from diloco_fleet.planning.planner import Plan, chosen_settings, learner_settings
 from diloco_fleet.planning.ranks import STATE_COPY_BYTES, RankLoad
 from diloco_fleet.planning.site_shards import SiteSizing
 from diloco_fleet.planning.sizing import Hub, Sizing, cores_for
@@ -50,43 +50,35 @@ _STEP_TIMEOUT_S: Final = 3600
 _STAGED_MIB: Final = 512
 
 
-def chart_values(
-    model: FleetModel, run: RunSettings, sizing: Sizing, rank: RankLoad, *, gpus_per_node: int,
-    hub: Hub, num_sites: int | None, site: SiteSizing | None,
-) -> Values:  # fmt: skip
+def chart_values(plan: Plan) -> Values:
     """Returns the values that all releases of a fleet share. They name no image and no storage.
 
-    Args:
-        model: the parameters and the step time.
-        run: the chosen settings.
-        sizing: the hub, with a standby.
-        rank: the busiest rank of a learner. Each rank has one GPU.
-        gpus_per_node: the most ranks in one pod.
-        hub: the machines of the shards.
-        num_sites: datacenters beside the hub. With None, one release runs the whole fleet.
-        site: the largest of those datacenters.
+    The plan must have a standby. Each rank has one GPU. Without sites, one release runs the fleet.
 
     Raises:
         UsageError: CONFIG_CONFLICT if a learner's ranks do not fill whole nodes.
     """
+    run = plan.chosen
+    sizing = plan.sizing
+    rank = plan.sized.rank
     values: Values = {"learners": run.num_learners}
-    if num_sites:
+    if num_sites := plan.num_sites:
         counts = {
             f"dc-{x + 1}": len(range(x, run.num_learners, num_sites)) for x in range(num_sites)
         }
         values = {"role": "hub", "datacenters": counts}
     values["run"] = chosen_settings(run)
     del values["run"]["num_learners"]  # The chart counts them.
-    values |= _learners(model, rank, gpus_per_node)
+    values |= _learners(plan.model, rank, plan.hosts.gpus_per_node)
     variables = {f"DILOCO_{name.upper()}": x for name, x in learner_settings(run).items()}
     values["learner"] |= _variables("env", variables)
     values["synchronizer"] = _synchronizer(run, sizing, rank, is_remote=bool(num_sites))
     if num_sites and sizing.shard:
-        values["router"] = _router(run, sizing, rank, hub)
-    if site and site.num_learners > 1:
-        values["relay"] = _relay(run, site, sizing, rank)
+        values["router"] = _router(run, sizing, rank, plan.hub)
+    if plan.site and plan.site.num_learners > 1:
+        values["relay"] = _relay(run, plan.site, sizing, rank)
     # The evaluator's claim holds the download, of three copies in fp32, and the exported model.
-    fp32_bytes = costs.FP32_BYTES * model.params
+    fp32_bytes = costs.FP32_BYTES * sizing.params
     export_s = fp32_bytes * (2 / _DISK_BYTES_PER_S + 1 / _UPLOAD_BYTES_PER_S)
     values["evaluator"] = {
         "storage": f"{_gib(MARGIN * 4 * fp32_bytes)}Gi",

@@ -4,7 +4,7 @@ from collections.abc import Collection, Iterator, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any, Final
 
-from decoupled_diloco.config.spellings import TIME
+from decoupled_diloco.config.spellings import DAY_S, TIME
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.recipes import (
     AUTO_RECIPE,
@@ -21,9 +21,9 @@ from decoupled_diloco.rpc.stripes import MAX_STRIPED_SIBLINGS, MIN_STRIPED_BYTES
 from decoupled_diloco.settings import RunSettings
 from diloco_fleet.planning.exact import usual_recovery_s
 from diloco_fleet.planning.model import CODEC_BITS, MOST_OF_LINK, FleetModel
-from diloco_fleet.planning.ranks import Hosts, RankLoad, size_rank
+from diloco_fleet.planning.ranks import Hosts, RankLoad, hub_connections, size_rank
 from diloco_fleet.planning.simulate import MOST_STEPS_OF_ONE, check_run, make_timelines, simulate
-from diloco_fleet.planning.site_shards import hub_traffic
+from diloco_fleet.planning.site_shards import hub_traffic, offer_site_shards, size_site
 from diloco_fleet.planning.sizing import Hub, size_hub, with_scavenged
 from diloco_fleet.planning.timeline import Interval, Timeline, measure_availability
 from synchronizer_server.capacity import costs
@@ -310,6 +310,54 @@ class Survey:
         return needed <= present and is_served and is_light and not self._objection(short)
 
 
+class Plan:
+    """The outcome of a survey: the option to run, and the machines that it needs.
+
+    Attributes:
+        best: the recommended option; None if every option has an objection.
+        sized: ``best``, or else another option. All sizes are for this one.
+        chosen: its settings, with the run's length.
+        site_shards: a layout that sustains it, or a better option, if the hub's link is the limit.
+
+    Raises:
+        UsageError: CONFIG_CONFLICT for more sites than learners.
+    """
+
+    def __init__(self, survey: Survey, options: Sequence[Option]) -> None:
+        self.model = model = survey.model
+        self.run = survey.run
+        self.hub = hub = survey.hub
+        self.hosts = hosts = survey.hosts
+        self.num_sites = sites = survey.num_sites
+        self.options = options = [x for x in options if x.num_learners >= (sites or 1)] or options
+        self.best = recommend(options)
+        self.sized = sized = self.best or best_of_each(options)[0]
+        self.chosen = self._with_length(sized)
+        self.sizing = size_hub(model, self.chosen, hub)
+        self.site = size_site(self.chosen, self.sizing, hub, sites) if sites else None
+        wanted = [x for x in (*passed_over(options, sized), sized) if not x.rank.shortages(hosts)]
+        offers = (offer_site_shards(model, self._with_length(x), hub, sites) for x in wanted)
+        self.site_shards = next(filter(None, offers), None)
+        self.unused_chips = int(model.chips) - sized.num_learners * sized.rank.num_ranks
+        num_routes = sized.rank.num_ranks if hosts.rank_routes else 1
+        self.num_connections = hub_connections(sized.num_learners, num_routes)
+
+    def days(self) -> float | None:
+        """Returns how long ``total_tokens`` take; None if no simulated step was completed."""
+        num_samples = sum(
+            int(x.samples[slice(*x.ends.searchsorted(interval, side="right"))].sum())
+            for x in make_timelines(self.model, self.chosen.num_learners)
+            for interval in _training_intervals(self.model, self.chosen, x)
+        )
+        rate = num_samples * self.model.sequence_length / self.model.duration
+        return self.run.total_tokens / rate / DAY_S if rate else None
+
+    def _with_length(self, option: Option) -> RunSettings:
+        """Returns an option's settings with the run's length, which the survey leaves out."""
+        length = {x: getattr(self.run, x) for x in ("total_global_steps", "total_tokens")}
+        return replace(option.applied_to(self.run), **length)
+
+
 def recommend(options: Sequence[Option]) -> Option | None:
     """Returns the preferred option, or None if every option has an objection.
 
@@ -374,16 +422,6 @@ def _training_intervals(model: FleetModel, run: RunSettings, timeline: Timeline)
     return [(min(a + late_s, b) if a else a, b) for a, b in timeline.alive]
 
 
-def tokens_per_second(model: FleetModel, run: RunSettings) -> float:
-    """Returns the mean throughput of all learners, with their failures and slowdowns."""
-    num_samples = sum(
-        int(x.samples[slice(*x.ends.searchsorted(interval, side="right"))].sum())
-        for x in make_timelines(model, run.num_learners)
-        for interval in _training_intervals(model, run, x)
-    )
-    return num_samples * model.sequence_length / model.duration
-
-
 def _play(model: FleetModel, run: RunSettings, option: Option) -> Option:
     interval = run.sync_interval
     duration = min(_CYCLES * interval * model.step, TIME["y"])
@@ -400,19 +438,13 @@ def _play(model: FleetModel, run: RunSettings, option: Option) -> Option:
     )
 
 
-def explain_choice(options: Sequence[Option], best: Option, run: RunSettings) -> list[str]:
-    """Returns a paragraph for each setting in which the planner had a choice.
-
-    Args:
-        options: all that were compared.
-        best: the recommended one.
-        run: the settings from which the survey began.
-    """
+def explain_choice(plan: Plan, best: Option) -> list[str]:
+    """Returns a paragraph for each setting in which the planner had a choice."""
     paragraphs = (
-        _explain_learners(options, best),
-        _explain_quorum(options, best),
-        _explain_traffic(options, best, run),
-        _explain_recovery(best.applied_to(run)),
+        _explain_learners(plan.options, best),
+        _explain_quorum(plan.options, best),
+        _explain_traffic(plan.options, best, plan.run),
+        _explain_recovery(plan.chosen),
     )
     return [text for sentences in paragraphs if (text := " ".join(sentences))]
 
