@@ -36,17 +36,13 @@ class Frozen:
     """
 
     def __init__(self, process: int) -> None:
+        self._guard = subprocess.Popen(
+            [sys.executable, "-IS", __file__, str(process)],
+            stdin=subprocess.PIPE,
+            pass_fds=[process],
+            start_new_session=True,
+        )
         self._process = os.dup(process)
-        try:
-            self._guard = subprocess.Popen(
-                [sys.executable, "-IS", __file__, str(self._process)],
-                stdin=subprocess.PIPE,
-                pass_fds=[self._process],
-                start_new_session=True,
-            )
-        except OSError:
-            os.close(self._process)
-            raise
         try:
             send_signal(self._process, signal.SIGSTOP)
         except OSError:

@@ -27,6 +27,8 @@ _TITLES: Final = {
 }
 """Words for the keys of ``chaos.json`` that do not explain themselves."""
 
+_TIMES: Final = ("began_s", "healed_s", "merging_s", "recovered_s")
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Result:
@@ -96,10 +98,7 @@ def _injection_dict(record: Record) -> dict[str, Any]:
         "planned_s": _rounded(record.injection.at_s),
         "on": record.fault.on,
         "targets": [list(group) for group in record.targets],
-        "began_s": _rounded(record.began_s),
-        "healed_s": _rounded(record.healed_s),
-        "merging_s": _rounded(record.merging_s),
-        "recovered_s": _rounded(record.recovered_s),
+        **{name: _rounded(getattr(record, name)) for name in _TIMES},
         "stalled_s": _rounded(record.stalled_s),
         "held": record.held,
         "problem": record.problem,
@@ -170,13 +169,7 @@ def _name_targets(record: Record) -> str:
 
 
 def _row(record: Record) -> tuple[str, ...]:
-    times = (
-        record.injection.at_s,
-        record.began_s,
-        record.healed_s,
-        record.merging_s,
-        record.recovered_s,
-    )
+    times = (record.injection.at_s, *(getattr(record, name) for name in _TIMES))
     shown = ["" if moment is None else f"{moment:.1f}" for moment in times]
     note = escaped(record.problem or record.held)
     return record.fault.title, escaped(_name_targets(record)), *shown, note

@@ -2,21 +2,26 @@
 
 import os
 import sys
-from collections.abc import Iterable
+from collections.abc import Mapping
 from contextlib import ExitStack, closing, suppress
-from dataclasses import dataclass, field
 from datetime import datetime
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import click
 
 from decoupled_diloco import presence
 from decoupled_diloco.config.flags import ADDRESSES, INTEGER
-from decoupled_diloco.errors import EXIT_OK, EXIT_TERMINATED, DilocoError, Reason, UsageError
+from decoupled_diloco.errors import (
+    EXIT_OK,
+    EXIT_TERMINATED,
+    DilocoError,
+    Reason,
+    UsageError,
+    conflict,
+)
 from decoupled_diloco.files import storage_errors
-from decoupled_diloco.security.credentials import Security
 from diloco_fleet.admin import compose
 from diloco_fleet.admin.kubernetes.cluster import NAMESPACE, Cluster, open_cluster
 from diloco_fleet.admin.target import copy_operator, or_operator, security_of, security_options
@@ -96,22 +101,7 @@ def list_command() -> None:
     help="folder for the result [default: runs/chaos-SCENARIO-DATE]",
 )
 @security_options
-def run_command(
-    *,
-    scenarios: tuple[str, ...],
-    short: bool,
-    injector: str,
-    seed: int,
-    attach: Path | None,
-    project: str | None,
-    namespace: str,
-    context: tuple[str, ...],
-    partition: str,
-    address: str | None,
-    out: Path | None,
-    command: tuple[str, ...],
-    **flags: object,
-) -> int:
+def run_command(*, scenarios: tuple[str, ...], short: bool, **flags: object) -> int:
     """Run scenarios in order. SCENARIO is a shipped name, a TOML file or `all`.
 
     With --injector process, each scenario starts its own fleet unless --attach is given. The docker
@@ -123,39 +113,31 @@ def run_command(
 
     With a COMMAND, such as `python train.py`, the learners of the new fleet are copies of it.
     """
-    if attach is not None and injector != "process":
-        raise UsageError(Reason.CONFIG_CONFLICT, "--attach requires --injector process")
-    if command and (attach is not None or injector != "process"):
-        other = "--attach" if attach is not None else f"--injector {injector}"
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
-            f"a command starts a new fleet, but {other} uses a running one; leave out one of them",
-        )
-    loaded = _load(scenarios, short=short, has_out=out is not None)
-    given = {"address": address, "context": len(context) > 1, "partition": partition != "auto"}
-    if injector != "kubernetes" and (flag := next(filter(given.get, given), "")):
-        raise UsageError(Reason.CONFIG_CONFLICT, f"--{flag} requires --injector kubernetes")
-    if attach is not None and not _exists(attach):
-        attach = RUNS_FOLDER / attach
-    experiments = _Experiments(
-        injector=injector,
-        attach=attach,
-        project=project or compose.project_here() or compose.DEFAULT_PROJECT,
-        partition=partition,
-        addresses=tuple(address.split(",")) if address else (),
-        security=security_of(flags, is_run_dir=injector == "process"),
-        command=command,
-        seed=seed,
-        out=out,
-        runtime=Runtime(echo=_echo),
-    )
+    experiments = _Experiments(flags)
+    loaded = _load(scenarios, short=short, has_out=experiments.out is not None)
     with ExitStack() as stack:
-        experiments.lock_fleet(stack, namespace, context or ("",))
+        experiments.lock_fleet(stack)
         # A signal only requests the stop, so that faults are still undone.
         stack.enter_context(on_stop_signals(experiments.runtime.interruption.on_signal, forced=()))
         if scenarios == (_ALL,) and not experiments.starts_fleet:
             loaded = experiments.applicable(loaded)
         return experiments.run_all(loaded)
+
+
+def _check_options(flags: Mapping[str, Any]) -> None:
+    """Rejects options that do not go with the chosen injector."""
+    injector = flags["injector"]
+    if flags["attach"] and injector != "process":
+        raise conflict("--attach requires --injector process")
+    if flags["command"] and (flags["attach"] or injector != "process"):
+        other = "--attach" if flags["attach"] else f"--injector {injector}"
+        raise conflict(
+            f"a command starts a new fleet, but {other} uses a running one; leave out one of them"
+        )
+    given = {"context": len(flags["context"]) > 1, "partition": flags["partition"] != "auto"}
+    flag = "address" if flags["address"] else next(filter(given.get, given), "")
+    if flag and injector != "kubernetes":
+        raise conflict(f"--{flag} requires --injector kubernetes")
 
 
 def _load(names: tuple[str, ...], *, short: bool, has_out: bool) -> list[Scenario]:
@@ -168,33 +150,31 @@ def _load(names: tuple[str, ...], *, short: bool, has_out: bool) -> list[Scenari
     return [load_scenario(name, short=short) for name in names]
 
 
-@dataclass(slots=True, kw_only=True)
 class _Experiments:
     """Runs scenarios as the command's options ask. Only Kubernetes has ``clusters``."""
 
-    injector: str
-    attach: Path | None
-    project: str
-    partition: str
-    addresses: tuple[str, ...]
-    security: Security
-    command: tuple[str, ...]
-    seed: int
-    out: Path | None
-    runtime: Runtime
-    clusters: list[Cluster] = field(default_factory=list)
+    def __init__(self, flags: Mapping[str, Any]) -> None:
+        _check_options(flags)
+        self.injector: str = flags["injector"]
+        self.attach: Path | None = flags["attach"]
+        if self.attach is not None and not _exists(self.attach):
+            self.attach = RUNS_FOLDER / self.attach
+        self.starts_fleet = self.injector == "process" and self.attach is None
+        self.project: str = flags["project"] or compose.project_here() or compose.DEFAULT_PROJECT
+        self.security = security_of(flags, is_run_dir=self.injector == "process")
+        self.seed: int = flags["seed"]
+        self.out: Path | None = flags["out"]
+        self.runtime = Runtime(echo=_echo)
+        self.clusters: list[Cluster] = []
+        self._flags = flags
 
-    @property
-    def starts_fleet(self) -> bool:
-        """Whether each scenario starts its own fleet."""
-        return self.injector == "process" and self.attach is None
-
-    def lock_fleet(self, stack: ExitStack, namespace: str, contexts: Iterable[str]) -> None:
+    def lock_fleet(self, stack: ExitStack) -> None:
         """Locks an existing fleet against other chaos runs, and gets its operator's TLS files."""
         if self.injector == "kubernetes":
             from diloco_fleet.chaos.kubernetes.lease import lock_namespace
 
-            for context in dict.fromkeys(contexts):
+            namespace = self._flags["namespace"]
+            for context in dict.fromkeys(self._flags["context"] or ("",)):
                 self.clusters.append(stack.enter_context(closing(open_cluster(namespace, context))))
             lost = partial(setattr, self.runtime.interruption, "why")
             # In a fixed order, two experiments cannot each hold a Lease that the other one needs.
@@ -283,9 +263,9 @@ class _Experiments:
         if self.clusters:
             from diloco_fleet.chaos.kubernetes.injector import KubernetesInjector
 
-            return KubernetesInjector(
-                self.clusters, self.addresses, self.security, partition=self.partition
-            )
+            addresses = given.split(",") if (given := self._flags["address"]) else ()
+            partition = self._flags["partition"]
+            return KubernetesInjector(self.clusters, addresses, self.security, partition=partition)
         if self.injector == "docker":
             try:
                 from diloco_fleet.chaos.docker.injector import connect
@@ -311,7 +291,7 @@ class _Experiments:
             _echo,
             seed=self.seed,
             times_asked=lambda: self.runtime.interruption.times,
-            command=self.command,
+            command=self._flags["command"],
         )
 
 

@@ -160,16 +160,6 @@ class Cluster(Kubectl):
         with may_be_gone():
             self.call("DELETE", f"networkpolicies/{name}")
 
-    def write_lease(self, lease: Object) -> Object:
-        """Creates a Lease, or replaces it at its resource version. Returns the stored Lease.
-
-        Raises:
-            ConflictError: the Lease already exists or has changed.
-        """
-        if "resourceVersion" in lease["metadata"]:
-            return self.call("PUT", f"leases/{lease['metadata']['name']}", lease)
-        return self.call("POST", "leases", lease)
-
     # -- calls ------------------------------------------------------------------------------------
 
     def items(self, resource: str, selector: str = "") -> list[Object]:

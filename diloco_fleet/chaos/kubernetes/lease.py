@@ -109,7 +109,7 @@ def _acquire(
         "spec": {"holderIdentity": holder, "leaseDurationSeconds": int(_LASTS_S)},
     }
     with suppress(ConflictError):
-        return cluster.write_lease(_renewed(fresh))
+        return cluster.call("POST", "leases", _renewed(fresh))
     try:
         before = cluster.call("GET", _PATH)
         other = before["spec"].get("holderIdentity", "")
@@ -120,7 +120,7 @@ def _acquire(
             if now["metadata"]["resourceVersion"] != before["metadata"]["resourceVersion"]:
                 raise _busy(cluster, now["spec"].get("holderIdentity", ""))
         before["spec"]["holderIdentity"] = holder
-        return cluster.write_lease(_renewed(before))
+        return cluster.call("PUT", _PATH, _renewed(before))
     except ConflictError as error:
         # The holder renewed after our last look, or another experiment took over first.
         raise _busy(cluster, other) from error
@@ -128,7 +128,7 @@ def _acquire(
         if error.reason is not Reason.TARGET_NOT_FOUND:
             raise
         # The other experiment has just ended.
-        return cluster.write_lease(_renewed(fresh))
+        return cluster.call("POST", "leases", _renewed(fresh))
 
 
 def _busy(cluster: Cluster, holder: str) -> UsageError:
@@ -178,7 +178,7 @@ class _HeldLease:
 
     def _renewed_one(self) -> Object:
         try:
-            return self._cluster.write_lease(_renewed(self._lease))
+            return self._cluster.call("PUT", _PATH, _renewed(self._lease))
         except ConflictError:
             found = self._cluster.call("GET", _PATH)
             # An earlier attempt may have succeeded although its response was lost.

@@ -1,6 +1,7 @@
 """Faults for pods: signals to their processes, drained nodes, and a stopped or emptied Redis."""
 
 from collections.abc import Iterable
+from contextlib import suppress
 from functools import partial
 from itertools import pairwise
 from typing import Final
@@ -12,7 +13,7 @@ from diloco_fleet.admin.kubernetes.cluster import (
     may_be_gone,
     name_of,
 )
-from diloco_fleet.admin.kubernetes.kubectl import HeldUpError
+from diloco_fleet.admin.kubernetes.kubectl import ConflictError, HeldUpError
 from diloco_fleet.chaos.kubernetes.fleet import main_container, role_of
 from diloco_fleet.chaos.kubernetes.partition import MARK
 from diloco_fleet.chaos.targets import LEARNER
@@ -211,13 +212,10 @@ def drain(cluster: Cluster, pods: Iterable[Object], active: ActiveFault) -> None
 def _evict(cluster: Cluster, pod: Object) -> bool:
     """Tries to evict a pod. Returns False if the eviction must be retried."""
     try:
-        cluster.evict_pod(pod)
+        with may_be_gone(), suppress(ConflictError):  # Another pod may have taken its name.
+            cluster.evict_pod(pod)
     except HeldUpError:
         return False
-    except DilocoError as error:
-        # The pod is gone or has been replaced.
-        if error.reason not in {Reason.TARGET_NOT_FOUND, Reason.CONFIG_CONFLICT}:
-            raise
     return True
 
 

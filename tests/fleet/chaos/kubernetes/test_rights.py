@@ -238,14 +238,14 @@ def test_a_lease_is_lost_before_it_ends_though_its_renewal_hangs(
     for name, seconds in (("_RENEW_S", 0.01), ("_LOOK_S", 0.01), ("_LASTS_S", 0.1)):
         monkeypatch.setattr(f"diloco_fleet.chaos.kubernetes.lease.{name}", seconds)
     told: list[str] = []
-    write, answers = cluster.write_lease, threading.Event()
+    call, answers = cluster.call, threading.Event()
 
-    def hang(lease: Object) -> Object:
-        if "resourceVersion" in lease["metadata"]:
+    def hang(method: str, path: str, body: object = None, *, query: str = "") -> Object:
+        if method == "PUT":
             answers.wait(PATIENCE_S)
-        return write(lease)
+        return call(method, path, body, query=query)
 
-    monkeypatch.setattr(cluster, "write_lease", hang)
+    monkeypatch.setattr(cluster, "call", hang)
     with lock_namespace(cluster, lost=told.append, echo=quiet):
         wait_for(lambda: bool(told), "it is told")
         answers.set()
