@@ -73,7 +73,9 @@ class ShippedTrainee:
 
     def step(self, global_step: int) -> int:
         """See `Trainee`. A partial batch is rounded to whole sequences, exact on average."""
-        inputs, targets = (self._shard or self._leased).next_batch()
+        whole = (self._shard or self._leased).next_batch()
+        assert whole is not None, "it never gives up"
+        inputs, targets = whole
         wanted = self._share * len(inputs) + self._owed
         size = min(max(round(wanted), 1), len(inputs))
         self._owed = max(wanted - size, -0.5)
@@ -100,7 +102,7 @@ class _LeasedWindows:
             setup.corpus, setup.trainer.sequence_length, setup.trainer.seed
         )
 
-    def next_batch(self) -> Batch:
+    def next_batch(self) -> Batch | None:
         trainer = self._setup.trainer
         windows = [self._window() for _ in range(trainer.batch_size)]
         return batch_of(self._setup.corpus, windows, trainer.sequence_length)

@@ -33,6 +33,9 @@ from learner_client.train.tokens.mixture import Mixture
 Batch = tuple[Tensor, Tensor]
 """Inputs and targets, see `batch_of`. Each target counts as a token, so an image as one."""
 
+GiveUp = Callable[[], bool]
+"""Is polled during a wait for data, and ends that wait by returning True."""
+
 
 @dataclass(kw_only=True)
 class ShardedBatches:
@@ -72,16 +75,9 @@ class ShardedBatches:
             mixture = Mixture(tokens, self.sequence_length, self.seed, self.shard, self.num_shards)
             self._window_at = mixture.window_at
 
-    def next_batch(self) -> Batch:
-        """Returns the next batch."""
-        windows = self.windows_at(self.position)
-        self.position += 1
-        return batch_of(self.corpus, windows, self.sequence_length)
-
-    def next_batch_unless(self, give_up: Callable[[], bool]) -> Batch | None:
-        """Like `next_batch`, but returns None if ``give_up`` ends a wait for the storage."""
-        windows = self.windows_at(self.position)
-        batch = _batch_unless(self.corpus, windows, self.sequence_length, give_up)
+    def next_batch(self, give_up: GiveUp = lambda: False) -> Batch | None:
+        """Returns the next batch, or None as `batch_of` does."""
+        batch = batch_of(self.corpus, self.windows_at(self.position), self.sequence_length, give_up)
         self.position += batch is not None
         return batch
 
@@ -115,8 +111,8 @@ class ShardedBatches:
 
 def leased_batches(
     corpus: Corpus, data: LeasedData, trainer: TrainSettings, data_length: int
-) -> Callable[[Callable[[], bool]], Batch | None]:
-    """Returns a function like `ShardedBatches.next_batch_unless` for this learner's leases.
+) -> Callable[[GiveUp], Batch | None]:
+    """Returns a function like `ShardedBatches.next_batch` for this learner's leases.
 
     That function also gives up a wait for a lease, and returns None once the data has ended.
 
@@ -138,14 +134,14 @@ def leased_batches(
     declared = 0 if data_length else num_all
     window_at = leased_order(corpus, length, trainer.seed)
 
-    def next_batch_unless(give_up: Callable[[], bool]) -> Batch | None:
+    def next_batch(give_up: GiveUp) -> Batch | None:
         samples = data.batch(trainer.batch_size, length=declared, give_up=give_up)
         if samples is None:
             return None
         windows = [window_at(epoch, position) for epoch, position in samples]
-        return _batch_unless(corpus, windows, length, give_up)
+        return batch_of(corpus, windows, length, give_up)
 
-    return next_batch_unless
+    return next_batch
 
 
 def leased_order(corpus: Corpus, sequence_length: int, seed: int) -> Callable[[int, int], int]:
@@ -165,16 +161,13 @@ def images_of(records: Tokens, indices: list[int], shape: ImageShape) -> Batch:
     return torch.from_numpy(pixels), torch.from_numpy(rows[:, -1].astype(np.int64))
 
 
-def batch_of(corpus: Corpus, windows: list[int], length: int) -> Batch:
-    """Inputs and targets of B windows: int64 ``[B, length]``, one token apart; or `images_of`."""
-    batch = _batch_unless(corpus, windows, length, lambda: False)
-    assert batch is not None, "it never gives up"
-    return batch
-
-
-def _batch_unless(
-    corpus: Corpus, windows: list[int], length: int, give_up: Callable[[], bool]
+def batch_of(
+    corpus: Corpus, windows: list[int], length: int, give_up: GiveUp = lambda: False
 ) -> Batch | None:
+    """Inputs and targets of B windows: int64 ``[B, length]``, one token apart; or `images_of`.
+
+    The result is None only if ``give_up`` has ended a wait for the storage.
+    """
     tokens = corpus.train
     ranges = [range(w * length, w * length + length + 1) for w in windows]
     if isinstance(tokens, CachedTokens):

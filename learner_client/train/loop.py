@@ -21,7 +21,7 @@ from learner_client.learner import Learner
 from learner_client.model.inner_state import OptimizerState
 from learner_client.monitoring.journal import LearnerJournal
 from learner_client.step.readings import LateNumber
-from learner_client.train.data import Batch, leased_batches
+from learner_client.train.data import Batch, GiveUp, leased_batches
 from learner_client.train.device import claim_device, upload
 from learner_client.train.optimizer import RunSchedule, build_optimizer, inner_step
 from learner_client.train.setup import Setup, setup_of
@@ -104,19 +104,19 @@ def _batches(setup: Setup, learner: Learner, stop: StopRequest) -> Iterator[tupl
         yield began, batch
 
 
-def _open_data(setup: Setup, learner: Learner) -> Callable[[Callable[[], bool]], Batch | None]:
-    """Returns a function like `ShardedBatches.next_batch_unless` for the learner's data."""
+def _open_data(setup: Setup, learner: Learner) -> Callable[[GiveUp], Batch | None]:
+    """Returns a function like `ShardedBatches.next_batch` for the learner's data."""
     if setup.run.data_mode == "leases":
         return leased_batches(setup.corpus, learner.data, setup.trainer, setup.run.data_length)
     learner.trace.shard(learner.shard, learner.local_step)
     batches = setup.batches(learner.shard, learner.local_step)
 
-    def next_batch_unless(give_up: Callable[[], bool]) -> Batch | None:
-        batch = batches.next_batch_unless(give_up)
+    def next_batch(give_up: GiveUp) -> Batch | None:
+        batch = batches.next_batch(give_up)
         learner.record_epochs(batches.position * batches.batch_size / batches.num_windows)
         return batch
 
-    return next_batch_unless
+    return next_batch
 
 
 def train(settings: LearnerSettings, stop: StopRequest) -> int:

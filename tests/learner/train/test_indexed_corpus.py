@@ -163,7 +163,7 @@ def test_training_waits_out_an_outage_and_can_be_stopped_meanwhile(shards, prepa
         return read(*arguments, **bounds)
 
     monkeypatch.setattr(LocalFileSystem, "cat_file", read_unless_down)
-    assert waiting.next_batch_unless(has_failed.is_set) is None
+    assert waiting.next_batch(has_failed.is_set) is None
     is_back.set()
     assert waiting.next_batch()[0].equal(wanted)
 
