@@ -8,6 +8,7 @@ import sys
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any, Final, Self, SupportsFloat
 
@@ -196,7 +197,7 @@ class Evaluator:
             _reshard(self._model)
             buffers = {} if self._loading is None else self._loading.buffers
             self._buffers = buffers if self._ranks is None else _shared(self._ranks, buffers)
-            self._targets = self._targets or self._find_targets(self._loading, self._buffers)
+            self._targets = self._targets or self._find_targets()
             self._next = PublishedCopy(**described, _send=self._send)
         return self._next
 
@@ -251,9 +252,8 @@ class Evaluator:
 
         self._targets.write(read, self._buffers)
 
-    def _find_targets(
-        self, published: PublishedModel | None, buffers: Mapping[str, torch.Tensor]
-    ) -> Targets:
+    def _find_targets(self) -> Targets:
+        published = self._loading
         listed: Any = None
         if published is not None:
             rows = [(x.name, x.shape, x.dtype, x.aliases) for x in published.layout.tensors]
@@ -263,15 +263,10 @@ class Evaluator:
             TensorSpec(name=name, shape=tuple(shape), dtype=dtype, role=Role.BODY, aliases=(*more,))
             for name, shape, dtype, more in rows
         ]
-
-        def find() -> Targets:
-            targets = Targets(self._model, specs, unshared, takes_shards=True)
-            targets.check_buffers(buffers)
-            if published is not None:
-                targets.warn_of_kept(buffers)
-            return targets
-
+        find = partial(Targets, self._model, specs, unshared, self._buffers, takes_shards=True)
         targets = self._on_each(find)
+        if published is not None:
+            targets.warn_of_kept()
         if self._check_frozen is not False and unshared:
             frozen = self._on_root(lambda: self._follower.list_frozen() if self._follower else [])
             self._on_each(lambda: targets.check_frozen(frozen, is_strict=bool(self._check_frozen)))

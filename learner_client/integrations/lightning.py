@@ -52,7 +52,6 @@ class DilocoCallback(LearnerCallback, Callback):
     ``BaseFinetuning`` callback, ``frozen_weights`` defaults to ``shared``.
 
     Args:
-        learner_id: stable id of this learner. Defaults to ``DILOCO_LEARNER_ID``.
         count_tokens: returns the tokens in a batch, which set the learner's merge weight. The
             default counts its token ids, unless ``DILOCO_TOKENS_PER_SAMPLE`` is set.
         **options: see `LearnerCallback`.
@@ -60,14 +59,8 @@ class DilocoCallback(LearnerCallback, Callback):
 
     _package: ClassVar[str] = "lightning.pytorch"
 
-    def __init__(
-        self,
-        *,
-        learner_id: str | None = None,
-        count_tokens: CountTokens | None = None,
-        **options: Any,
-    ) -> None:
-        super().__init__(learner_id=learner_id, **options)
+    def __init__(self, *, count_tokens: CountTokens | None = None, **options: Any) -> None:
+        super().__init__(**options)
         self._given_count_tokens = count_tokens
 
     def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:

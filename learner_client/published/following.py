@@ -1,16 +1,15 @@
 """Keeps the newest published copy of a run in a background thread, and records figures of it."""
 
 import asyncio
-import contextlib
 import logging
 import os
 import threading
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
-from concurrent.futures import Future
+from contextlib import aclosing
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import layout_in
@@ -77,19 +76,17 @@ class Follower:
         self._run = admin_pb2.GetRunResponse()
         self._loop = asyncio.new_event_loop()
         self._loop.set_default_executor(thread_pool(None, _NAME))
-        self._thread = Thread(target=self._loop.run_forever, name=_NAME, daemon=True)
+        self._closing = asyncio.Event()
+        self._thread = Thread(target=self._run_loop, name=_NAME, daemon=True)
         self._thread.start()
-        self._tasks: set[asyncio.Task[Any]] = set()
         self._arrived = threading.Event()
-        self._following = self._submit(self._follow())
+        self._following = asyncio.run_coroutine_threadsafe(self._follow(), self._loop)
         self._following.add_done_callback(lambda _: self._arrived.set())
 
     def close(self) -> None:
         """Ends the connections and the thread."""
-        asyncio.run_coroutine_threadsafe(self._close(), self._loop).result()
-        self._loop.call_soon_threadsafe(self._loop.stop)
+        self._loop.call_soon_threadsafe(self._closing.set)
         self._thread.join()
-        self._loop.close()
 
     def wait(self, is_due: Callable[[Published], bool]) -> Published | None:
         """Returns the newest copy once it is due. After a stop, only one more may be returned."""
@@ -156,7 +153,7 @@ class Follower:
             return not response.is_abandoned
 
         try:
-            return self._submit(self._retried(send)).result()
+            return asyncio.run_coroutine_threadsafe(self._retried(send), self._loop).result()
         except DilocoError as error:
             if is_fatal(error):
                 raise
@@ -165,20 +162,10 @@ class Follower:
 
     def _try[T](self, work: Coroutine[object, object, T], otherwise: str) -> T | None:
         try:
-            return self._submit(work).result()
+            return asyncio.run_coroutine_threadsafe(work, self._loop).result()
         except DilocoError as error:
             _LOG.warning("%s: %s", otherwise, error)
             return None
-
-    def _submit[T](self, work: Coroutine[object, object, T]) -> Future[T]:
-        async def tracked() -> T:
-            self._tasks.add(task := asyncio.current_task())  # type: ignore[arg-type] # it is one
-            try:
-                return await work
-            finally:
-                self._tasks.discard(task)
-
-        return asyncio.run_coroutine_threadsafe(tracked(), self._loop)
 
     def _has_ended_without_length(self) -> bool:
         """Whether ``diloco run`` has announced the end of a run whose leader knows of none."""
@@ -207,6 +194,14 @@ class Follower:
             self._arrived.clear()
         return status is not None
 
+    def _run_loop(self) -> None:
+        asyncio.run(self._serve(), loop_factory=lambda: self._loop)
+
+    async def _serve(self) -> None:
+        async with aclosing(self._stream.transport), aclosing(self._calls.transport):
+            await self._closing.wait()
+            await cancel(*(x for x in asyncio.all_tasks() if x is not asyncio.current_task()))
+
     async def _follow(self) -> None:
         run = await self._retried(describe_run)
         while not run.seeded:
@@ -216,7 +211,7 @@ class Follower:
         self._run = run
         self._layout = layout_in(settings, tensors_from(run.tensors))
         observer = Observer(self._stream, self._layout, settings, name=_NAME, scratch=self._scratch)
-        async with contextlib.aclosing(observer.follow()) as copies:
+        async with aclosing(observer.follow()) as copies:
             async for copy in copies:
                 self._newest = copy
                 self._arrived.set()
@@ -265,10 +260,3 @@ class Follower:
             if reminder.is_due():
                 _LOG.warning("%s: waiting for the synchronizer: %s", _NAME, error)
             await self._calls.back_off(backoff)
-
-    async def _close(self) -> None:
-        await cancel(*self._tasks)
-        for transport in (self._stream.transport, self._calls.transport):
-            await transport.aclose()
-        await self._loop.shutdown_asyncgens()
-        await self._loop.shutdown_default_executor()

@@ -75,10 +75,9 @@ def load_published(
     """
     source = source or read_environment(os.environ).required("address")
     with open_published(source, security, timeout_s) as published:
-        targets = Targets(model, published.layout.tensors, published.unshared)
-        targets.check_buffers(published.buffers)
+        targets = Targets(model, published.layout.tensors, published.unshared, published.buffers)
         targets.write(published.parameter, published.buffers)
-    targets.warn_of_kept(published.buffers)
+    targets.warn_of_kept()
     return published.global_step
 
 
@@ -88,10 +87,11 @@ class Targets:
     Args:
         model: as for `load_published`.
         unshared: names of the frozen parameters whose values the run does not hold.
+        buffers: the run's, which the model must all have.
         takes_shards: whether a parameter may be a DTensor, of which this rank writes its part.
 
     Raises:
-        UsageError: LAYOUT_MISMATCH if the parameters do not fit.
+        UsageError: LAYOUT_MISMATCH if the parameters or the buffers do not fit.
     """
 
     def __init__(
@@ -99,6 +99,7 @@ class Targets:
         model: nn.Module,
         specs: Sequence[TensorSpec],
         unshared: Collection[str],
+        buffers: Mapping[str, torch.Tensor],
         *,
         takes_shards: bool = False,
     ) -> None:
@@ -110,13 +111,11 @@ class Targets:
         }
         self._prefixes = prefixes_in([spec.name for spec in specs], own)
         self._parameters = self._renamed(own)
-        self._kept = _check_parameters(self._parameters, specs, unshared, takes_shards=takes_shards)
-
-    def check_buffers(self, buffers: Mapping[str, torch.Tensor]) -> None:
-        """Raises LAYOUT_MISMATCH unless the model has each of the run's buffers."""
-        own = self._renamed(persistent_buffers(self._model))
+        frozen = self._check_parameters(unshared, takes_shards=takes_shards)
+        held = self._renamed(persistent_buffers(self._model))
         for name, values in buffers.items():
-            _check_tensor("buffer", name, own.get(name), tuple(values.shape))
+            _check_tensor("buffer", name, held.get(name), tuple(values.shape))
+        self._kept = {"frozen parameters": frozen, "buffers": [x for x in held if x not in buffers]}
 
     def check_frozen(self, recorded: Sequence[RecordedWeight], *, is_strict: bool) -> None:
         """Compares the parameters that both sides have. With DTensors, it is a collective.
@@ -179,11 +178,9 @@ class Targets:
                 {self._prefixes.removed(k): x for k, x in buffers.items()}
             )
 
-    def warn_of_kept(self, buffers: Collection[str]) -> None:
-        """Names the model's tensors that the run does not hold, given its buffers."""
-        own = self._renamed(persistent_buffers(self._model))
-        kept = {"frozen parameters": self._kept, "buffers": [x for x in own if x not in buffers]}
-        for kind, names in kept.items():
+    def warn_of_kept(self) -> None:
+        """Names the model's tensors that the run does not hold."""
+        for kind, names in self._kept.items():
             if names:
                 text = "the run does not hold the %s %s; they keep their values"
                 _LOG.warning(text, kind, some_of(names))
@@ -191,32 +188,24 @@ class Targets:
     def _renamed(self, tensors: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
         return {name: x for own, x in tensors.items() for name in self._prefixes.added(own)}
 
-
-def _check_parameters(
-    parameters: dict[str, torch.Tensor],
-    specs: Sequence[TensorSpec],
-    unshared_names: Collection[str],
-    *,
-    takes_shards: bool,
-) -> list[str]:
-    """Returns the names of the frozen parameters that the run does not know."""
-    loaded: dict[int, str] = {}
-    for spec in specs:
-        for name in (spec.name, *spec.aliases):
-            tensor = parameters.get(name)
-            _check_tensor("parameter", name, tensor, spec.shape, takes_shards=takes_shards)
-            other = loaded.setdefault(id(tensor), spec.name)
-            if other != spec.name:
-                raise _misfit(name, f"it ties {name!r} to {other!r}, and the run does not")
-    unshared = {id(parameters[name]) for name in unshared_names if name in parameters}
-    known = loaded.keys() | unshared
-    extra = [name for name, parameter in parameters.items() if id(parameter) not in known]
-    # A store need not list its frozen parameters, so only a trainable one is a misfit.
-    if trainable := [name for name in extra if parameters[name].requires_grad]:
-        raise _misfit(
-            trainable[0], f"the run does not hold its trainable parameters {some_of(trainable)}"
-        )
-    return extra
+    def _check_parameters(self, unshared: Collection[str], *, takes_shards: bool) -> list[str]:
+        """Returns the names of the frozen parameters that the run does not know."""
+        parameters = self._parameters
+        loaded: dict[int, str] = {}
+        for spec in self._specs:
+            for name in (spec.name, *spec.aliases):
+                tensor = parameters.get(name)
+                _check_tensor("parameter", name, tensor, spec.shape, takes_shards=takes_shards)
+                other = loaded.setdefault(id(tensor), spec.name)
+                if other != spec.name:
+                    raise _misfit(name, f"it ties {name!r} to {other!r}, and the run does not")
+        known = loaded.keys() | {id(parameters[name]) for name in unshared if name in parameters}
+        extra = [name for name, parameter in parameters.items() if id(parameter) not in known]
+        # A store need not list its frozen parameters, so only a trainable one is a misfit.
+        if trainable := [name for name in extra if parameters[name].requires_grad]:
+            how = f"the run does not hold its trainable parameters {some_of(trainable)}"
+            raise _misfit(trainable[0], how)
+        return extra
 
 
 def _check_tensor(
