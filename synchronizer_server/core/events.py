@@ -54,14 +54,6 @@ class LayoutFixed(Event):
 
 
 @frequent
-class IncarnationTaken(Event):
-    """The membership store knows an incarnation number of a learner that no record does."""
-
-    learner_id: str
-    number: int
-
-
-@frequent
 class LearnerJoined(LearnerEvent):
     """A learner was granted an incarnation, which fences all its earlier ones.
 
@@ -298,18 +290,18 @@ class PushFailed(Event):
 
 
 @frequent
-class SeedProgressed(LearnerEvent):
+class SeedProgressed(Event):
     """More bytes of a fragment's initial weights are staged."""
 
-    fragment: int
+    key: PushKey
     staged_bytes: int
 
 
 @frequent
-class SeedStaged(LearnerEvent):
+class SeedStaged(Event):
     """The initial weights of a fragment are complete and valid."""
 
-    fragment: int
+    key: PushKey
 
 
 @frequent
@@ -354,15 +346,9 @@ class RoundPersisted(Event):
 
 @frequent
 class PersistFailed(Event):
-    """The record of a round (0: the seed) could not be persisted and will be retried.
-
-    Attributes:
-        retry_after_s: delay before the retry, seconds.
-    """
+    """The record of a round (0: the seed) could not be persisted, and is retried after a delay."""
 
     global_step: int
-    reason: Reason
-    message: str
     retry_after_s: float
 
 
@@ -477,18 +463,11 @@ class SnapshotProgressed(LearnerEvent):
 
 
 @frequent
-class SnapshotKept(Event):
-    """The manifest of the snapshot with this cut is durable."""
+class SnapshotEnded(Event):
+    """The manifest of a snapshot is durable, or ``failure`` says what could not be written."""
 
     global_step: int
-
-
-@frequent
-class SnapshotFailed(Event):
-    """The synchronizer's share of a snapshot, or the manifest, could not be written."""
-
-    global_step: int
-    message: str
+    failure: str = ""
 
 
 @frequent

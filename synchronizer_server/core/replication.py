@@ -24,6 +24,7 @@ from collections.abc import Collection
 from dataclasses import dataclass, field
 from typing import Final
 
+from synchronizer_server.core.events import RoundHeld
 from synchronizer_server.core.standby_pace import StandbyPace
 
 LEAST_BYTES_PER_S: Final = 1e6
@@ -96,20 +97,7 @@ class Release:
     acked: bool
 
 
-@dataclass(frozen=True, slots=True)
-class Hold:
-    """The waiting round is held back. An empty reason ends the hold.
-
-    Attributes:
-        reason: ``replica`` or ``lease``.
-        detail: human-readable cause.
-    """
-
-    reason: str
-    detail: str
-
-
-Effect = WriteInSync | NotifyStandby | Release | Hold
+Effect = WriteInSync | NotifyStandby | Release | RoundHeld
 
 
 @dataclass(slots=True, kw_only=True)
@@ -436,15 +424,15 @@ class ReplicationCore:
         release = Release(self._waiting, safe, bool(acked))
         self.published = self._waiting
         self._waiting = None
-        effects: list[Effect] = [Hold("", "")] if self._hold else []
+        effects: list[Effect] = [RoundHeld("", "")] if self._hold else []
         self._hold = ""
         return [*effects, release]
 
-    def _why_awaited(self, acked: set[str]) -> Hold | None:
+    def _why_awaited(self, acked: set[str]) -> RoundHeld | None:
         """Returns why a round that could be published waits for a standby outside the set."""
         awaited = {s.standby_id for s in self.standbys.values() if s.pace.is_awaited}
         names = ", ".join(sorted(awaited - acked))
-        return Hold("replica", f"{names} is finishing its catch-up") if names else None
+        return RoundHeld("replica", f"{names} is finishing its catch-up") if names else None
 
     def _time_standbys(self, *, lease_held: bool, now: float) -> None:
         """Records how long the waiting round has waited for each standby."""
@@ -462,13 +450,13 @@ class ReplicationCore:
             s.owes_since is not None and self._fits(s, now) for s in self.standbys.values()
         )
 
-    def _why_held(self, missing: list[str], *, acked: bool, lease_held: bool) -> Hold | None:
+    def _why_held(self, missing: list[str], *, acked: bool, lease_held: bool) -> RoundHeld | None:
         """Returns why the round cannot be published safely, or None if it can."""
         if self.mode == "off":
             return None
         if missing:
             names = ", ".join(missing)
-            return Hold("replica", f"{names} may take over and has not acknowledged")
+            return RoundHeld("replica", f"{names} may take over and has not acknowledged")
         if lease_held or acked:
             return None
-        return Hold("lease", "the lease is not held, and no standby has acknowledged")
+        return RoundHeld("lease", "the lease is not held, and no standby has acknowledged")

@@ -29,7 +29,7 @@ from typing import Final
 
 from decoupled_diloco.errors import Reason
 from decoupled_diloco.values.versions import Incarnation
-from synchronizer_server.core.events import IncarnationTaken, LearnerJoined, StepReported
+from synchronizer_server.core.events import LearnerJoined, StepReported
 from synchronizer_server.core.pacing import RECENT_STEPS, sorted_fleet_step_s
 from synchronizer_server.core.spans import Span
 
@@ -239,7 +239,6 @@ class Roster:
         self._steps_s: list[float] | None = None
         self._num_around: int | None = None
         self._least_rate: float | None = None
-        self._taken: dict[str, int] = {}
 
     def __iter__(self) -> Iterator[Learner]:
         return iter(self._learners.values())
@@ -303,19 +302,15 @@ class Roster:
             )
         return None
 
-    def next_incarnation(self, learner_id: str, term: int) -> Incarnation:
-        """Returns the incarnation to grant to this learner next.
+    def next_incarnation(self, learner_id: str, term: int, taken: int = 0) -> Incarnation:
+        """Returns the incarnation to grant to this learner next, with a number above ``taken``.
 
         The result does not change until the learner joins. A late or repeated write to the
         membership store therefore always names the incarnation that this leader grants.
         """
         learner = self._learners.get(learner_id)
         number = learner.incarnation.number if learner is not None else 0
-        return Incarnation(term, 1 + max(number, self._taken.get(learner_id, 0)))
-
-    def reserve_incarnation(self, event: IncarnationTaken) -> None:
-        """Reserves an incarnation number that the membership store knows but no record does."""
-        self._taken[event.learner_id] = max(event.number, self._taken.get(event.learner_id, 0))
+        return Incarnation(term, 1 + max(number, taken))
 
     def num_around(self) -> int:
         """The number of learners that have neither left nor timed out."""
@@ -387,7 +382,6 @@ class Roster:
             learner.merged_steps = before.merged_steps
             learner.counters_cut = before.counters_cut
             learner.quarantine = before.quarantine
-        self._taken.pop(event.learner_id, None)
         self.add(learner)
         return learner
 

@@ -14,7 +14,6 @@ from typing import Final
 
 from decoupled_diloco.errors import Reason
 from decoupled_diloco.values.versions import Incarnation, Version
-from synchronizer_server.core.data.records import DataRange, DataTotals
 from synchronizer_server.core.effects import RoundSummary
 from synchronizer_server.core.events import WAIT_FOR_RELAY, PushOpened, PushStaged
 from synchronizer_server.core.records import ContributionRecord, DropRecord
@@ -193,8 +192,6 @@ class Round:
         persisted_as: the summary being persisted, which is later published unchanged.
         retry_at: earliest time for the next attempt to persist, seconds.
         measured_h: inner steps of the median learner since the fragment's previous merge.
-        merged_data: ranges of leased data that this round finishes merging into the model.
-        data_totals: totals of leased data after this round.
         rolled_back: the operator's reason if this round is a rollback, otherwise empty.
     """
 
@@ -225,8 +222,6 @@ class Round:
     persisted_as: RoundSummary | None = None
     retry_at: float = 0.0
     measured_h: float | None = None
-    merged_data: tuple[DataRange, ...] = ()
-    data_totals: DataTotals | None = None
     rolled_back: str = ""
 
     def __post_init__(self) -> None:
@@ -252,7 +247,7 @@ class Round:
         return self.pending.pop(learner_id)
 
     def summary(self, step_s: float) -> RoundSummary:
-        """Summarizes the round for the record and the metrics."""
+        """Summarizes the round for the record and the metrics, apart from its leased data."""
         return RoundSummary(
             global_step=self.global_step,
             fragment=self.fragment,
@@ -267,7 +262,5 @@ class Round:
             quorum_s=self.quorum_s,
             grace_s=self.grace_s,
             measured_h=self.measured_h,
-            merged_data=self.merged_data,
-            data_totals=self.data_totals,
             rolled_back=self.rolled_back,
         )

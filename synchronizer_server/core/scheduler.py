@@ -22,6 +22,7 @@ last sync is put off; see `length`.
 
 import statistics
 from collections.abc import Collection
+from dataclasses import replace
 
 from decoupled_diloco.errors import Reason
 from synchronizer_server.core import effects as fx
@@ -92,16 +93,17 @@ class Scheduler:
         # A retry after a failed write comes here again, and must not count the work twice.
         if round_.persisted_as is None:
             state.account.on_commit(round_, state.quarantine.is_held)
+        summary = round_.summary(state.pace.step_s or 0.0)
         if state.data is not None:
-            round_.merged_data += state.data.settle(
+            merged = (round_.persisted_as or summary).merged_data + state.data.settle(
                 lambda learner_id: state.account.of(learner_id).coverage, state.num_fragments
             )
-            round_.data_totals = state.data.totals
+            summary = replace(summary, merged_data=merged, data_totals=state.data.totals)
             for learner in state.roster.recent():
                 own = state.account.of(learner.learner_id)
                 own.marks = state.data.mark_records(learner.learner_id, own.coverage)
         state.let_depart()
-        return round_.summary(state.pace.step_s or 0.0)
+        return summary
 
     def _collecting_round(self) -> Round | None:
         """Returns the oldest collecting round, and suspends the later ones."""

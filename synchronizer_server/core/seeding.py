@@ -106,39 +106,40 @@ class Seeding:
         # seeder, in case every learner needs longer than that.
         return state.seed_progress_at + state.settings.push_timeout_s * 2.0**self._num_stalled
 
-    def refusal(self, learner_id: str, incarnation: Incarnation, fragment: int) -> Reason | None:
+    def refusal(self, key: ev.PushKey) -> Reason | None:
         """Returns why this learner may not seed this fragment, or None if it may."""
         state = self.state
         if state.seeded or state.seed_persisting:
             return Reason.ALREADY_MERGED
         if state.seed_forbidden:
             return Reason.STORE_LOST
-        if state.seeder != (learner_id, incarnation):
+        if state.seeder != (key.learner_id, key.incarnation):
             return Reason.NOT_ASKED
-        if not 0 <= fragment < state.num_fragments:
+        if not 0 <= key.fragment < state.num_fragments:
             return Reason.UNKNOWN_FRAGMENT
         return None
 
     def on_progressed(self, event: ev.SeedProgressed) -> None:
         """Extends the seeder's deadline. Bytes that it sends a second time do not."""
         state = self.state
-        if (learner := state.roster.current(event.learner_id, event.incarnation)) is not None:
+        key = event.key
+        if (learner := state.roster.current(key.learner_id, key.incarnation)) is not None:
             learner.last_seen_at = state.now
-        if self.refusal(event.learner_id, event.incarnation, event.fragment) is not None:
+        if self.refusal(event.key) is not None:
             return
-        if event.staged_bytes >= self._staged_bytes.get(event.fragment, 0) + _LEAST_PROGRESS_BYTES:
-            self._staged_bytes[event.fragment] = event.staged_bytes
+        if event.staged_bytes >= self._staged_bytes.get(key.fragment, 0) + _LEAST_PROGRESS_BYTES:
+            self._staged_bytes[key.fragment] = event.staged_bytes
             state.seed_progress_at = state.now
 
     def on_staged(self, event: ev.SeedStaged) -> None:
         """Records a staged fragment, and persists the seed after the last one."""
         state = self.state
-        if self.refusal(event.learner_id, event.incarnation, event.fragment) is not None:
+        if self.refusal(event.key) is not None:
             return
         # Sending a fragment again is no progress, or a seeder could keep the run waiting for ever.
-        if event.fragment not in state.seeded_fragments:
+        if event.key.fragment not in state.seeded_fragments:
             state.seed_progress_at = state.now
-        state.seeded_fragments.add(event.fragment)
+        state.seeded_fragments.add(event.key.fragment)
         if len(state.seeded_fragments) == state.num_fragments:
             state.seed_persisting = True
             state.effects.append(PersistSeed())

@@ -9,7 +9,7 @@ Contributions to later rounds are excluded, so no in-flight messages need to be 
 2. Each awaited learner becomes *recorded* when it reports its checkpoint, or is *left out* when it
    is lost or stops making progress.
 3. Once none is awaited, `KeepSnapshot` has the shell write the manifest.
-4. `SnapshotKept` ends the snapshot. So does `SnapshotFailed`, at any point.
+4. `SnapshotEnded` ends the snapshot. With a failure, it may come at any point.
 
 After the training, no further round comes, so a snapshot then begins at once and awaits no learner.
 One is due at the end of a run, which without a length is when its last script has ended.
@@ -179,14 +179,13 @@ class Snapshots:
             pending.recorded[event.learner_id] = event.incarnation
             self._longest_s = max(self._longest_s or 0.0, self._state.now - pending.begun_at)
 
-    def on_ended(self, event: ev.SnapshotKept | ev.SnapshotFailed) -> None:
+    def on_ended(self, event: ev.SnapshotEnded) -> None:
         """Ends the pending snapshot."""
         pending = self.pending
         if pending is not None and pending.global_step == event.global_step:
             self.pending = None
-            failure = event.message if isinstance(event, ev.SnapshotFailed) else ""
             recorded, left_out = pending.sorted_outcomes()
-            ended = EndSnapshot(pending.global_step, tuple(recorded), left_out, failure)
+            ended = EndSnapshot(pending.global_step, tuple(recorded), left_out, event.failure)
             self._state.effects.append(ended)
 
     def advance(self, now: float) -> None:

@@ -66,7 +66,6 @@ class SynchronizerCore:
         self._is_overdue = False
         # The rarer events, each of which is followed by the full scan.
         self._handlers: dict[type[ev.Event], Callable[[Any], None]] = {
-            ev.IncarnationTaken: self.state.roster.reserve_incarnation,
             ev.LearnerJoined: self._on_joined,
             ev.StreamOpened: self._on_stream_opened,
             ev.StreamClosed: self._on_stream_closed,
@@ -100,8 +99,7 @@ class SynchronizerCore:
             ev.SnapshotWanted: self.snapshots.on_wanted,
             ev.SnapshotProgressed: self.snapshots.on_progressed,
             ev.SnapshotRecorded: self.snapshots.on_recorded,
-            ev.SnapshotKept: self.snapshots.on_ended,
-            ev.SnapshotFailed: self.snapshots.on_ended,
+            ev.SnapshotEnded: self.snapshots.on_ended,
         }
 
     def handle(self, event: ev.Event, now: float) -> list[Effect]:

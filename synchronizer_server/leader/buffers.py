@@ -120,8 +120,7 @@ class PublishedBuffers:
     ) -> bool:
         """Handles an offer whose header has been read. Returns True if its payload is needed."""
         check_id(offer.learner_id, "learner_id")
-        incarnation = incarnation_from(offer.incarnation)
-        self._term.require_current(offer.learner_id, incarnation)
+        self._term.sender_of(offer)
         await shield(self._narrow_constants(constants_in(offer.buffers)))
         digest = offer.buffers.digest
         current = self.current
@@ -152,7 +151,7 @@ class PublishedBuffers:
             self.uploads.append(offer)
             try:
                 offered = await _receive(receiver, requests, self._term.settings.push_timeout_s)
-                self._term.require_current(offer.learner_id, incarnation)
+                self._term.sender_of(offer)
                 await shield(self._accept(offer, offered))
             finally:
                 self.uploads.remove(offer)

@@ -4,13 +4,14 @@ import dataclasses
 from collections.abc import Iterable
 
 from decoupled_diloco.errors import DilocoError, Reason
-from decoupled_diloco.rpc.wire import incarnation_from, malformed, source_to
+from decoupled_diloco.rpc.wire import malformed, source_to
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.values.data_sources import DataSource, check_num_sources
 from synchronizer_server.core import effects as fx
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.data.records import DataLease
+from synchronizer_server.core.roster import Learner
 from synchronizer_server.core.state import CoreState
 from synchronizer_server.core.waits import claimants_text
 from synchronizer_server.leader.engine import Engine
@@ -28,27 +29,25 @@ async def lease_data(engine: Engine, request: pb.LeaseDataRequest) -> pb.LeaseDa
             FENCED, LEASE_LOST or MALFORMED.
     """
     check_id(request.request_id, "request_id")
-    incarnation = incarnation_from(request.incarnation)
-    engine.require_current(request.learner_id, incarnation)
+    learner = engine.sender_of(request)
     response = pb.LeaseDataResponse()
     if request.returned and request.wishes:
         raise malformed("a request both returns data and asks for leases")
     if request.returned:
-        sources = source_claims_from(request.returned)
-        engine.handle(
-            ev.DataReturned(learner_id=request.learner_id, incarnation=incarnation, sources=sources)
-        )
+        engine.handle(ev.DataReturned(*learner.identity, source_claims_from(request.returned)))
     elif request.wishes:
-        response.granted.extend(_grant(engine, request))
+        response.granted.extend(_grant(engine, learner, request))
     elif not request.HasField("place"):
         raise malformed("a request neither asks for data leases nor returns any")
     if request.HasField("place"):
-        engine.meetings.answer(request, response)
+        engine.meetings.answer(learner, request.place, response)
     response.clock.CopyFrom(engine.clock_message())
     return response
 
 
-def _grant(engine: Engine, request: pb.LeaseDataRequest) -> Iterable[pb.SourceLeases]:
+def _grant(
+    engine: Engine, learner: Learner, request: pb.LeaseDataRequest
+) -> Iterable[pb.SourceLeases]:
     state = engine.state
     if state.data is None:
         raise DilocoError(
@@ -56,7 +55,6 @@ def _grant(engine: Engine, request: pb.LeaseDataRequest) -> Iterable[pb.SourceLe
             "this run does not lease its data: train on the data shard assigned at Join, or "
             "start the synchronizer with data_mode = leases",
         )
-    incarnation = incarnation_from(request.incarnation)
     wishes = wishes_from(request.wishes)
     wanted = [wish.source for wish in wishes]
     check_sources(state, wanted)
@@ -68,15 +66,8 @@ def _grant(engine: Engine, request: pb.LeaseDataRequest) -> Iterable[pb.SourceLe
         )
     sources = state.data.sources
     before = [sources[source.name].source for source in wanted if source.name in sources]
-    effects = engine.handle(
-        ev.DataRequested(
-            learner_id=request.learner_id,
-            incarnation=incarnation,
-            request_id=request.request_id,
-            wishes=wishes,
-        )
-    )
-    engine.require_current(request.learner_id, incarnation)  # it may have lost its leases
+    effects = engine.handle(ev.DataRequested(*learner.identity, request.request_id, wishes))
+    engine.sender_of(request)  # it may have lost its leases
     engine.fine_tuning.observe()
     for source in before:
         _warn_of_new_order(engine, request.learner_id, source, sources[source.name].source)

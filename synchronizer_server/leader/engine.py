@@ -322,6 +322,15 @@ class Engine(LeaderTerm):
 
     # -- pushes ----------------------------------------------------------------------------------
 
+    def push_response(self, outcome: fx.Outcome, reason: Reason, message: str) -> pb.PushResponse:
+        """Returns the answer to a push that is not accepted now."""
+        return pb.PushResponse(
+            outcome=pb.PushOutcome.Value(f"PUSH_OUTCOME_{outcome.name}"),
+            reason=str(reason),
+            message=message,
+            clock=self.clock_message(),
+        )
+
     def _answer(self, effect: fx.AnswerPush) -> None:
         if effect.outcome is not fx.Outcome.ACCEPTED:
             self.totals.record_rejection(effect.outcome, str(effect.reason))
@@ -329,14 +338,7 @@ class Engine(LeaderTerm):
         transfer = self.pending_pushes.drop(effect.key)
         if transfer is not None:
             self.fragments.forget(transfer)
-            transfer.settle(
-                pb.PushResponse(
-                    outcome=pb.PushOutcome.Value(f"PUSH_OUTCOME_{effect.outcome.name}"),
-                    reason=str(effect.reason),
-                    message=effect.message,
-                    clock=self.clock_message(),
-                )
-            )
+            transfer.settle(self.push_response(effect.outcome, effect.reason, effect.message))
 
     def _accept(self, effect: fx.AcceptPush) -> None:
         key = effect.key

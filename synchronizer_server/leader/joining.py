@@ -11,6 +11,7 @@
 
 import asyncio
 import logging
+from collections import Counter
 from typing import Final
 
 from decoupled_diloco.compat.wire import negotiate, with_flags
@@ -100,6 +101,7 @@ class JoinHandler:
         self._fingerprints = Fingerprints(None)
         self._granted: dict[tuple[str, str], Incarnation] = {}
         self._ended: dict[str, Incarnation] = {}
+        self._taken: Counter[str] = Counter()
 
     async def join(self, request: pb.JoinRequest) -> pb.JoinResponse:
         """Admits a learner. A repeated request gets the same incarnation again.
@@ -162,22 +164,17 @@ class JoinHandler:
             name = check_id(request.learner_id, "learner_id")
             self._engine.warnings.warn_of_failure(name, request.warnings[0].message)
             return pb.LeaveResponse()
-        incarnation = incarnation_from(request.incarnation)
-        learner = self._engine.require_current(request.learner_id, incarnation)
+        learner = self._engine.sender_of(request)
         for warning in request.warnings:
             self._engine.health.on_warning(request.learner_id, warning)
         if request.reason == SCRIPT_ENDED:
-            self._ended[request.learner_id] = incarnation
-            self._engine.meetings.on_ended(request.learner_id, incarnation)
+            self._ended[request.learner_id] = learner.incarnation
+            self._engine.meetings.on_ended(*learner.identity)
         for failed in source_claims_from(request.failed_on_sources):
+            ranges = tuple(x.where for x in failed.leases)
+            num_steps = request.failed_after_steps
             self._engine.handle(
-                ev.DataFailed(
-                    learner_id=request.learner_id,
-                    incarnation=incarnation,
-                    ranges=tuple(x.where for x in failed.leases),
-                    num_steps=request.failed_after_steps,
-                    source=failed.source.name,
-                )
+                ev.DataFailed(*learner.identity, ranges, num_steps, failed.source.name)
             )
         await remove_learner(self._engine, learner, one_line(request.reason) or "goodbye")
         return pb.LeaveResponse(
@@ -499,7 +496,8 @@ class JoinHandler:
         """
         state = self._state
         while True:
-            proposed = state.roster.next_incarnation(learner_id, state.term)
+            taken = self._taken[learner_id]
+            proposed = state.roster.next_incarnation(learner_id, state.term, taken)
             try:
                 known = await self._engine.membership.grant_incarnation(learner_id, proposed)
             except DilocoError as error:
@@ -514,7 +512,7 @@ class JoinHandler:
             if known == proposed:
                 return proposed
             # An earlier leader granted this number, but failed before a round recorded it.
-            self._engine.handle(ev.IncarnationTaken(learner_id=learner_id, number=known.number))
+            self._taken[learner_id] = max(known.number, taken)
 
 
 def _read_tensors(request: pb.JoinRequest) -> tuple[list[TensorSpec], list[FrozenTensor]]:

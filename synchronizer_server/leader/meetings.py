@@ -11,7 +11,7 @@ its meetings from 1 again, and does not wait at those that a peer has left behin
 import itertools
 from typing import NamedTuple
 
-from decoupled_diloco.rpc.wire import incarnation_from, malformed
+from decoupled_diloco.rpc.wire import malformed
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.values.counts import MAX_COUNT
 from decoupled_diloco.values.data_sources import MAX_SOURCES
@@ -42,31 +42,23 @@ class Meetings:
         self._trained: dict[str, int] = {}
         self._counted_at = -1
 
-    def answer(self, request: pb.LeaseDataRequest, response: pb.LeaseDataResponse) -> None:
+    def answer(
+        self, learner: Learner, stated: pb.ScriptPlace, response: pb.LeaseDataResponse
+    ) -> None:
         """Records a learner's place, and completes the response, which has its leases."""
         state = self._state
-        stated = request.place
         if len(stated.goals) > MAX_SOURCES or len(stated.owed) > state.num_fragments:
             raise malformed("a script's place lists too many sources or fragments")
-        incarnation = incarnation_from(request.incarnation)
-        learner = state.roster.current(request.learner_id, incarnation)
-        assert learner is not None, "checked"
         self._add_goals(stated)
         will_train = any(own.leases for own in response.granted) and not state.progress.is_spent
         meeting = 0 if will_train else stated.meeting
         is_resting = meeting or (stated.owed and not stated.meeting)  # The latter is being drained.
         if is_resting or learner.rest is not None:
             owed = tuple(stated.owed) if is_resting else None
-            self._term.handle(
-                ev.LearnerRested(
-                    learner_id=learner.learner_id,
-                    incarnation=incarnation,
-                    local_step=stated.local_step,
-                    owed=owed,
-                )
-            )
+            self._term.handle(ev.LearnerRested(*learner.identity, stated.local_step, owed))
+        sources = frozenset(stated.goals)
         self._places[learner.learner_id] = _Place(
-            incarnation, frozenset(stated.goals), stated.num_met, meeting, self._has_synced(learner)
+            learner.incarnation, sources, stated.num_met, meeting, self._has_synced(learner)
         )
         response.num_samples, response.total_samples = self.count_samples()
         response.own_samples = sum(self._trained.get(name, 0) for name in stated.goals)

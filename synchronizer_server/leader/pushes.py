@@ -4,6 +4,7 @@ import asyncio
 import math
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
+from functools import partial
 from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason
@@ -11,6 +12,7 @@ from decoupled_diloco.rpc.wire import check_count, malformed, version_from
 from decoupled_diloco.tasks import shield
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from synchronizer_server.core import events as ev
+from synchronizer_server.core.effects import Outcome
 from synchronizer_server.core.events import PushKey
 from synchronizer_server.core.pushes import SUM_LOST
 from synchronizer_server.core.weights import SLACK_STEPS
@@ -39,7 +41,7 @@ async def handle_push(
 ) -> pb.PushResponse:
     """Handles the chunks that follow a push's header, and returns the push's outcome."""
     if header.kind == pb.PUSH_KIND_SEED:
-        return await _push_seed(engine, key, header, requests)
+        return await _push_seed(engine, key._replace(global_step=0), header, requests)
     await _wait_for_reports(engine, key, header.local_step)
     is_kept = engine.fragments.is_kept(key.global_step)
     response = await _push_outer_gradient(engine, key, header, requests)
@@ -47,12 +49,7 @@ async def handle_push(
     is_accepted = response.outcome == pb.PUSH_OUTCOME_ACCEPTED
     if not is_accepted or await shield(is_kept):
         return response
-    return pb.PushResponse(
-        outcome=pb.PUSH_OUTCOME_DROPPED,
-        reason=SUM_LOST.reason,
-        message=SUM_LOST.message,
-        clock=response.clock,
-    )
+    return engine.push_response(*SUM_LOST)
 
 
 async def _wait_for_reports(engine: Engine, key: PushKey, local_step: int) -> None:
@@ -169,21 +166,18 @@ async def _stage(
 async def _push_seed(
     engine: Engine, key: PushKey, header: pb.PushHeader, requests: AsyncIterator[pb.PushRequest]
 ) -> pb.PushResponse:
-    refusal = engine.core.seeding.refusal(key.learner_id, key.incarnation, key.fragment)
-    if refusal is not None:
-        return _seed_answer(engine, refusal, "this learner was not asked for the initial weights")
+    refuse = partial(engine.push_response, Outcome.REFUSED)
+    if (reason := engine.core.seeding.refusal(key)) is not None:
+        return refuse(reason, "this learner was not asked for the initial weights")
     try:
-        await _receive_seed(engine, key._replace(global_step=0), header, requests)
+        await _receive_seed(engine, key, header, requests)
     except DilocoError as error:
         if error.reason in (Reason.OUT_OF_MEMORY_BUDGET, Reason.UNAVAILABLE):
             raise
-        return _seed_answer(engine, error.reason, error.message)
-    refusal = engine.core.seeding.refusal(key.learner_id, key.incarnation, key.fragment)
-    if refusal is not None:
-        return _seed_answer(engine, refusal, "another learner is now uploading the initial weights")
-    engine.handle(
-        ev.SeedStaged(learner_id=key.learner_id, incarnation=key.incarnation, fragment=key.fragment)
-    )
+        return refuse(error.reason, error.message)
+    if (reason := engine.core.seeding.refusal(key)) is not None:
+        return refuse(reason, "another learner is now uploading the initial weights")
+    engine.handle(ev.SeedStaged(key))
     return pb.PushResponse(outcome=pb.PUSH_OUTCOME_ACCEPTED, clock=engine.clock_message())
 
 
@@ -214,7 +208,7 @@ async def _receive_seed(
                     await fragments.stage_whole(transfer, payload)
                 else:
                     raise DilocoError(Reason.TRUNCATED, "the stream ended within the seed")
-            if engine.core.seeding.refusal(key.learner_id, key.incarnation, key.fragment) is None:
+            if engine.core.seeding.refusal(key) is None:
                 await fragments.store_seed(transfer)
     finally:
         transfer.settle(pb.PushResponse())
@@ -228,7 +222,6 @@ async def _seed_deadline(engine: Engine, key: PushKey) -> AsyncIterator[Callable
     Raises:
         DilocoError: NO_PROGRESS if they do not grow for ``push_timeout_s``.
     """
-    learner_id, incarnation, _, fragment = key
     limit_s = engine.settings.push_timeout_s
     why = f"no chunk of the push arrived within {limit_s:g} s"
     staged = 0.0
@@ -238,25 +231,10 @@ async def _seed_deadline(engine: Engine, key: PushKey) -> AsyncIterator[Callable
         if num_bytes > staged and not limit.expired():
             staged = num_bytes
             limit.reschedule(asyncio.get_running_loop().time() + limit_s)
-            event = ev.SeedProgressed(
-                learner_id=learner_id,
-                incarnation=incarnation,
-                fragment=fragment,
-                staged_bytes=num_bytes,
-            )
-            engine.handle(event)
+            engine.handle(ev.SeedProgressed(key, num_bytes))
 
     try:
         async with time_limit(limit_s, why) as limit:
             yield progressed
     finally:
         staged = math.inf  # A late report must not touch the timeout.
-
-
-def _seed_answer(engine: Engine, reason: Reason, message: str) -> pb.PushResponse:
-    return pb.PushResponse(
-        outcome=pb.PUSH_OUTCOME_REFUSED,
-        reason=str(reason),
-        message=message,
-        clock=engine.clock_message(),
-    )

@@ -18,22 +18,18 @@ import operator
 from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from dataclasses import dataclass, field
-from typing import Final, NamedTuple
+from typing import Final
 
 from decoupled_diloco.codecs import CHUNK_BYTES
 from decoupled_diloco.compat.wire import with_flags
 from decoupled_diloco.errors import DilocoError, Reason
-from decoupled_diloco.rpc.wire import (
-    INNER_STATE_CODEC,
-    incarnation_from,
-    inner_state_limit,
-    malformed,
-)
+from decoupled_diloco.rpc.wire import INNER_STATE_CODEC, inner_state_limit, malformed
 from decoupled_diloco.tasks import interrupted_by, is_set_within
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
 from synchronizer_server.core import effects as fx
 from synchronizer_server.core import events as ev
+from synchronizer_server.core.roster import Learner
 from synchronizer_server.leader.sites.routing import Sites
 from synchronizer_server.leader.term import LeaderTerm
 from synchronizer_server.leader.yielding import Yielder
@@ -46,34 +42,24 @@ MAX_WAITING: Final = 4
 _Requests = AsyncIterator[pb.RecoverRequest]
 
 
-class LaneOffer(NamedTuple):
-    """The lanes in which a donor may send.
-
-    Attributes:
-        most: their greatest number; 0 for none.
-        addresses: the shards or relays that they pass through; none for the leader.
-        is_in_site: whether the addresses are the relays of both learners' site.
-    """
-
-    most: int = 0
-    addresses: Sequence[str] = ()
-    is_in_site: bool = False
-
-
 @dataclass(eq=False)
 class Donation:
     """One donor's attempt, from the request until it completes or is dropped.
 
     Attributes:
         asked: the core's request, which names the donor and the versions that it must have applied.
-        lanes: the lanes that it may use.
+        max_lanes: the most lanes in which it may send; 0 for none.
+        addresses: the shards or relays that they pass through; none for the leader.
+        is_in_site: whether the addresses are the relays of both learners' site.
         is_open: whether its stream has opened. A second stream is refused.
         num_bytes: bytes of inner state received from it, including the bytes in its lanes.
         over: completes with the reason when the donation ends.
     """
 
     asked: fx.AskDonor
-    lanes: LaneOffer
+    max_lanes: int = 0
+    addresses: Sequence[str] = ()
+    is_in_site: bool = False
     is_open: bool = False
     num_bytes: int = 0
     over: asyncio.Future[DilocoError] = field(default_factory=asyncio.Future)
@@ -179,32 +165,33 @@ class Recovery:
             "recovery", learner_id=effect.recipient_id, donor=effect.learner_id
         )
         self._waiting.clear()
-        lanes = self._lanes_for(effect.learner_id)
-        self.donation = Donation(effect, lanes)
+        self.donation = donation = self._donation_for(effect)
         donate = pb.Donate(
             recovery_id=self._id,
             known_global_steps=effect.known_global_steps,
-            max_lanes=lanes.most,
-            shard_addresses=lanes.addresses,
+            max_lanes=donation.max_lanes,
+            shard_addresses=donation.addresses,
         )
         message = pb.ReportResponse(donate=with_flags(donate))
         self._term.send_to(effect.learner_id, effect.incarnation, message)
 
-    def _lanes_for(self, donor_id: str) -> LaneOffer:
+    def _donation_for(self, asked: fx.AskDonor) -> Donation:
         """Offers lanes through the site's relays if both learners share a site, or else the hub.
 
         Through the hub, a single lane gains nothing, so only an island is offered any.
         """
         hello = self._hello
         route = self._sites.route(hello.learner_id)
-        if route is not None and self._sites.of(donor_id) is self._sites.of(hello.learner_id):
+        site = self._sites.of(hello.learner_id)
+        if route is not None and self._sites.of(asked.learner_id) is site:
             addresses, max_parts = route
-            return LaneOffer(min(hello.max_lanes, max_parts * len(addresses)), addresses, True)
+            most = max_parts * len(addresses)
+            return Donation(asked, min(hello.max_lanes, most), addresses, is_in_site=True)
         if hello.max_lanes < 2:
-            return LaneOffer()
+            return Donation(asked)
         hub = self._term.fragments
         most = hub.max_parts * max(len(hub.addresses), 1)
-        return LaneOffer(min(hello.max_lanes, most), hub.addresses)
+        return Donation(asked, min(hello.max_lanes, most), hub.addresses)
 
     def drop(self, effect: fx.DropDonor) -> None:
         """Ends the donation that has failed."""
@@ -282,13 +269,12 @@ class Recovery:
         assert self._term.layout is not None, "there are learners"
         _check(hello, donation.asked.known_global_steps, inner_state_limit(self._term.layout))
         donor_id = donation.asked.learner_id
-        lanes = donation.lanes
         header = pb.RecoverHeader(donor_id=donor_id, clock=hello.clock, encoding=hello.encoding)
         if hello.HasField("lanes"):
-            if not 0 < hello.lanes.count <= lanes.most:
-                raise malformed(f"{hello.lanes.count} lanes, but {lanes.most} were offered")
+            if not 0 < hello.lanes.count <= donation.max_lanes:
+                raise malformed(f"{hello.lanes.count} lanes, but {donation.max_lanes} were offered")
             header.lanes.CopyFrom(hello.lanes)
-            header.lanes.shard_addresses[:] = lanes.addresses
+            header.lanes.shard_addresses[:] = donation.addresses
         await self._offer(donation, pb.RecoverResponse(header=header))
         expected = hello.encoding.payload_bytes
         num_bytes = 0
@@ -296,7 +282,7 @@ class Recovery:
         while num_bytes < expected:
             chunk = _chunk(await anext(aiter(requests), None), num_bytes, expected)
             size = len(chunk.data)
-            if not (hello.HasField("lanes") and lanes.is_in_site):
+            if not (hello.HasField("lanes") and donation.is_in_site):
                 released = _bytes_released(hello, num_bytes, size)
                 await yielder.wait(released / self._bytes_per_round(), self._progressed)
                 self._count(donor_id, round(released))
@@ -341,7 +327,9 @@ class Recoveries:
         self._open: dict[str, Recovery] = {}
         self._numbers = itertools.count(1)
 
-    async def serve_recipient(self, hello: pb.RecoverHello) -> AsyncGenerator[pb.RecoverResponse]:
+    async def serve_recipient(
+        self, learner: Learner, hello: pb.RecoverHello
+    ) -> AsyncGenerator[pb.RecoverResponse]:
         """Starts a recovery and yields the donor's inner state."""
         term = self._term
         if term.closed:
@@ -353,17 +341,10 @@ class Recoveries:
         recovery_id = f"{term.state.term}.{next(self._numbers)}"
         recovery = self._open[recovery_id] = Recovery(term, self._sites, recovery_id, hello)
         site = self._sites.of(hello.learner_id)
+        near = site.name if site and site.is_relayed and hello.max_lanes else ""
         outcome: DilocoError | None = DilocoError(Reason.LEARNER_GONE, "its stream broke")
         try:
-            term.handle(
-                ev.RecoveryAsked(
-                    recovery_id=recovery_id,
-                    learner_id=hello.learner_id,
-                    incarnation=incarnation_from(hello.incarnation),
-                    known_global_steps=known,
-                    site=site.name if site and site.is_relayed and hello.max_lanes else "",
-                )
-            )
+            term.handle(ev.RecoveryAsked(*learner.identity, recovery_id, known, near))
             async for message in recovery.messages():
                 yield message
             outcome = None
@@ -373,15 +354,16 @@ class Recoveries:
             if not term.closed:
                 term.handle(ev.RecoveryEnded(recovery_id=recovery_id))
 
-    async def serve_donor(self, hello: pb.RecoverHello, requests: _Requests) -> None:
+    async def serve_donor(
+        self, donor: Learner, hello: pb.RecoverHello, requests: _Requests
+    ) -> None:
         """Passes on a donor's inner state. Raises DilocoError RECOVERY_VOID unless it is asked."""
         recovery = self._open.get(hello.recovery_id)
-        caller = hello.learner_id, incarnation_from(hello.incarnation)
         if (
             recovery is None
             or (donation := recovery.donation) is None
             or donation.over.done()
-            or (donation.asked.learner_id, donation.asked.incarnation) != caller
+            or (donation.asked.learner_id, donation.asked.incarnation) != donor.identity
         ):
             why = f"recovery {hello.recovery_id[:40]!r} is not waiting for this donor"
             raise DilocoError(Reason.RECOVERY_VOID, why)

@@ -144,7 +144,7 @@ class RoundWork:
             # because its memory holds the only copy.
             if error.reason is Reason.STORE_REMOVED and replicas and replicas.core.has_successor:
                 raise
-            term.handle(self._persist_failed(step, error))
+            self._persist_failed(step, error)
             return
         term.timings.observe(metric_table.PERSIST, term.clock() - began)
         reach(FaultPoint.AFTER_PERSIST)
@@ -199,19 +199,14 @@ class RoundWork:
         await self._term.fragments.commit(persisted.record, lacks_standby=lacks_standby)
         warn_of_laggards(self._term)
 
-    def _persist_failed(self, global_step: int, error: DilocoError) -> ev.PersistFailed:
+    def _persist_failed(self, global_step: int, error: DilocoError) -> None:
         self._term.timings.store_failure = error.reason
         subject = f"round {global_step}" if global_step else "the seed"
         logger.error("could not persist %s; merging is paused: %s", subject, error)
         self._term.journal.write(
             "persist_failed", global_step=global_step, reason=str(error.reason)
         )
-        return ev.PersistFailed(
-            global_step=global_step,
-            reason=error.reason,
-            message=error.message,
-            retry_after_s=PERSIST_RETRY_S,
-        )
+        self._term.handle(ev.PersistFailed(global_step, PERSIST_RETRY_S))
 
     def publish(self, effect: fx.PublishRound, loss: float | None) -> None:
         """Publishes a persisted round to the watchers, and records it in the journal."""
@@ -287,7 +282,7 @@ class RoundWork:
             )
             persisted = await self._store(self._record(versions, None), states)
         except DilocoError as error:
-            term.handle(self._persist_failed(0, error))
+            self._persist_failed(0, error)
             return
         term.updates.start(versions, list(states.values()))
         await self._replicate(persisted)

@@ -198,17 +198,9 @@ class SnapshotCoordinator:
         if pending is None or clock.term != core.state.term:
             return
         if clock.snapshot == pending.global_step and learner_id in pending.awaited:
-            self._term.handle(
-                ev.SnapshotRecorded(
-                    learner_id=learner_id, incarnation=incarnation, global_step=clock.snapshot
-                )
-            )
+            self._term.handle(ev.SnapshotRecorded(learner_id, incarnation, clock.snapshot))
         elif pending.is_advance(learner_id, progress := clock.checkpoint_progress):
-            self._term.handle(
-                ev.SnapshotProgressed(
-                    learner_id=learner_id, incarnation=incarnation, progress=progress
-                )
-            )
+            self._term.handle(ev.SnapshotProgressed(learner_id, incarnation, progress))
 
     def close(self) -> None:
         """Fails the waiting requests, because no further round will be committed."""
@@ -283,7 +275,7 @@ class SnapshotCoordinator:
             message += "; the store has been checked, and another snapshot follows"
         else:
             self._num_repeats = 0
-        self._term.handle(ev.SnapshotFailed(global_step=global_step, message=message))
+        self._term.handle(ev.SnapshotEnded(global_step, failure=message))
 
     async def keep(self, effect: fx.KeepSnapshot) -> None:
         """Completes the snapshot, once it is pinned."""
@@ -318,7 +310,7 @@ class SnapshotCoordinator:
             await self._fail(effect.global_step, error)
         else:
             self._num_repeats = 0
-            self._term.handle(ev.SnapshotKept(global_step=effect.global_step))
+            self._term.handle(ev.SnapshotEnded(global_step=effect.global_step))
 
     def end(self, effect: fx.EndSnapshot) -> None:
         """Reports the outcome."""

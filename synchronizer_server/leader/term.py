@@ -11,10 +11,12 @@ from functools import cached_property
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Layout
 from decoupled_diloco.rpc.claims import Claim
+from decoupled_diloco.rpc.wire import incarnation_from
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.tasks import is_set_within
 from decoupled_diloco.telemetry.journal import Journal
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
+from decoupled_diloco.v1.buffers_pb2 import BufferOffer
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core import effects as fx
 from synchronizer_server.core import events as ev
@@ -38,6 +40,8 @@ from synchronizer_server.store.cut import Cut
 from synchronizer_server.tape.recording import TapeSession
 
 logger = logging.getLogger(__name__)
+
+_OfLearner = pb.ReportHello | pb.RecoverHello | pb.LeaseDataRequest | pb.LeaveRequest | BufferOffer
 
 
 @dataclass(kw_only=True, eq=False)
@@ -193,6 +197,10 @@ class LeaderTerm(Resources, ABC):
         assert learner is not None, "current"
         return learner
 
+    def sender_of(self, message: _OfLearner) -> Learner:
+        """Returns the learner that a message names. Raises as `require_current`, or MALFORMED."""
+        return self.require_current(message.learner_id, incarnation_from(message.incarnation))
+
     def send(self, stream: ReportStream, message: pb.ReportResponse) -> None:
         """Queues a message on a report stream."""
         if not stream.send(message):
@@ -217,8 +225,5 @@ class LeaderTerm(Resources, ABC):
         # A learner that reconnects may open its new stream before the old one's end is noticed.
         if self.streams.get(stream.learner_id) is stream:
             del self.streams[stream.learner_id]
-            if self.closed:
-                return
-            self.handle(
-                ev.StreamClosed(learner_id=stream.learner_id, incarnation=stream.incarnation)
-            )
+            if not self.closed:
+                self.handle(ev.StreamClosed(stream.learner_id, stream.incarnation))

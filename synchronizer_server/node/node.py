@@ -264,9 +264,7 @@ class Node:
         )
         engine = assembled.engine
         if replicas is not None:
-            replicas.on_hold = lambda reason, detail: engine.handle(
-                ev.RoundHeld(reason=reason, detail=detail)
-            )
+            replicas.on_hold = engine.handle
             state = engine.core.state
             replicas.is_ending = lambda: state.finished or state.draining
             page = self._settings.http_address

@@ -10,6 +10,7 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.tasks import is_set_within
 from synchronizer_server.core import replication
+from synchronizer_server.core.events import RoundHeld
 from synchronizer_server.core.handover import Stall
 from synchronizer_server.core.replication import ReplicationCore
 from synchronizer_server.election.leadership import Election
@@ -37,7 +38,7 @@ class Replicas:
         drops_slow: whether a standby that slows the rounds leaves the in-sync set.
 
     Attributes:
-        on_hold: called with the reason and detail of a hold, and with empty strings when it ends.
+        on_hold: called when the barrier begins or ceases to hold a round back.
         is_ending: whether the run is ending, in which case losing a standby is no warning.
     """
 
@@ -75,7 +76,7 @@ class Replicas:
             refusals=refusals,
             shard_addresses=shard_addresses,
         )
-        self.on_hold: Callable[[str, str], object] = lambda *_: None
+        self.on_hold: Callable[[RoundHeld], object] = lambda _: None
         self.is_ending: Callable[[], bool] = lambda: False
         self._changed = asyncio.Event()
         self._released: asyncio.Future[replication.Release] | None = None
@@ -264,8 +265,8 @@ class Replicas:
                     self.leader.notify_state(effect.standby_id, effect.in_sync)
                     state = "in sync" if effect.in_sync else "not in sync"
                     logger.info("standby %s is %s", effect.standby_id, state)
-                case replication.Hold():
-                    self.on_hold(effect.reason, effect.detail)
+                case RoundHeld():
+                    self.on_hold(effect)
                 case replication.Release():
                     if self._released is not None and not self._released.done():
                         self._released.set_result(effect)

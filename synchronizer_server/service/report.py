@@ -5,7 +5,7 @@ import math
 from collections.abc import AsyncIterator
 
 from decoupled_diloco.errors import DilocoError, Reason, reason_of
-from decoupled_diloco.rpc.wire import check_count, incarnation_from, malformed
+from decoupled_diloco.rpc.wire import check_count, malformed
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core import events as ev
@@ -28,13 +28,13 @@ async def report(
         DilocoError: FENCED, UNKNOWN_LEARNER or MALFORMED.
     """
     hello = (await engine.limits.opening("report", requests, "a report stream")).hello
-    incarnation = incarnation_from(hello.incarnation)
-    if engine.require_current(hello.learner_id, incarnation).state is LearnerState.DRAINED:
+    learner = engine.sender_of(hello)
+    if learner.state is LearnerState.DRAINED:
         # The join checks that its data shard is still its own.
         raise DilocoError(Reason.UNKNOWN_LEARNER, f"{hello.learner_id} was retired; join again")
     with engine.limits.hold("report", hello.learner_id):
-        stream = engine.open_stream(hello.learner_id, incarnation)
-        engine.snapshots.on_clock(hello.learner_id, incarnation, hello.clock)
+        stream = engine.open_stream(*learner.identity)
+        engine.snapshots.on_clock(*learner.identity, hello.clock)
         if hello.HasField("usual_loss"):
             engine.health.peers.inherit(hello.learner_id, hello.usual_loss)
         reader = asyncio.ensure_future(_read(engine, stream, requests))
@@ -77,28 +77,17 @@ def _take(
         case "warning":
             engine.health.on_warning(learner_id, request.warning)
         case "pull_declined":
-            engine.handle(
-                ev.PullDeclined(
-                    learner_id=learner_id,
-                    incarnation=incarnation,
-                    global_step=request.pull_declined.global_step,
-                    reason=reason_of(request.pull_declined.reason),
-                )
-            )
+            declined = request.pull_declined
+            reason = reason_of(declined.reason)
+            engine.handle(ev.PullDeclined(learner_id, incarnation, declined.global_step, reason))
         case "push_preparing":
             push = request.push_preparing
             key = ev.PushKey(learner_id, incarnation, push.global_step, push.fragment)
             engine.handle(ev.PushPreparing(key=key))
         case "part_missing":
             notice = request.part_missing
-            engine.handle(
-                ev.SnapshotRecorded(
-                    learner_id=learner_id,
-                    incarnation=incarnation,
-                    global_step=notice.global_step,
-                    missing=one_line(notice.reason) or "it has no checkpoint and gave no reason",
-                )
-            )
+            why = one_line(notice.reason) or "it has no checkpoint and gave no reason"
+            engine.handle(ev.SnapshotRecorded(learner_id, incarnation, notice.global_step, why))
         case _:
             raise malformed("unknown kind of report message")
 

@@ -10,9 +10,6 @@ from decoupled_diloco.compat import watch
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import MAX_SHARDS
 from decoupled_diloco.rpc.channel import parse_address
-from decoupled_diloco.rpc.wire import (
-    incarnation_from,
-)
 from decoupled_diloco.security.identity import check_site, relay_id
 from decoupled_diloco.tasks import cancel
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
@@ -69,8 +66,7 @@ async def recover(
     """
     hello = (await engine.limits.opening("recover", requests, "a recovery")).hello
     check_id(hello.learner_id, "learner_id")
-    incarnation = incarnation_from(hello.incarnation)
-    engine.require_current(hello.learner_id, incarnation)
+    learner = engine.sender_of(hello)
     known_steps_from(hello.clock)
     if hello.HasField("window"):
         window = engine.lanes.serve(hello, requests, engine.settings.push_timeout_s)
@@ -85,11 +81,11 @@ async def recover(
         return
     if hello.donor:
         if engine.tape is not None:
-            engine.tape.on_trace(hello.learner_id, incarnation, hello.trace)
+            engine.tape.on_trace(*learner.identity, hello.trace)
         with engine.striped_donations.receiving(hello, requests) as merged:
-            await engine.recoveries.serve_donor(hello, merged)
+            await engine.recoveries.serve_donor(learner, hello, merged)
         return
-    state = engine.recoveries.serve_recipient(hello)
+    state = engine.recoveries.serve_recipient(learner, hello)
     main = engine.striped_watches.spread(hello.learner_id, hello, pb.RecoverResponse, state)
     async for message in main:
         yield message

@@ -197,7 +197,7 @@ class Learners:
         if not model.alive or model.epoch != epoch or model.incarnation != incarnation:
             return
         for fragment in self.rng.sample(range(self.P), self.P):
-            event = ev.SeedStaged(learner_id=model.name, incarnation=incarnation, fragment=fragment)
+            event = ev.SeedStaged(ev.PushKey(model.name, incarnation, 0, fragment))
             self.later(self.latency(), lambda e=event: self.feed(e))
 
     def pulled(self, model: Model, epoch: int, term: int, pull: ef.SendPull) -> None:
@@ -290,7 +290,7 @@ class Learners:
                 ev.PushStaged(key=key),
                 ev.PushProgressed(key=key, staged_bytes=1),
                 ev.PushFailed(key=key, reason=Reason.MALFORMED, message="", refused=True),
-                ev.SeedStaged(learner_id=model.name, incarnation=incarnation, fragment=-1),
+                ev.SeedStaged(ev.PushKey(model.name, incarnation, 0, -1)),
                 ev.Heard(learner_id="stranger", incarnation=incarnation),
                 ev.StepReported(learner_id=model.name, incarnation=Incarnation(0, 1),
                                 local_step=10**9, num_steps=1, num_tokens=1),

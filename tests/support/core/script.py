@@ -206,12 +206,7 @@ class Script:
         return self.feed(ev.RoundPersisted(global_step=t))
 
     def persist_failed(self, t: int, retry_after_s: float = 1.0) -> list[ef.Effect]:
-        return self.feed(
-            ev.PersistFailed(
-                global_step=t, reason=Reason.DISK_FULL, message="no room",
-                retry_after_s=retry_after_s,
-            )
-        )  # fmt: skip
+        return self.feed(ev.PersistFailed(global_step=t, retry_after_s=retry_after_s))
 
     def seed_versions(self) -> tuple[Version, ...]:
         for f in range(self.P):
@@ -221,9 +216,7 @@ class Script:
     def stage_seed(self, name: str, *fragments: int) -> list[ef.Effect]:
         result: list[ef.Effect] = []
         for fragment in fragments or range(self.P):
-            result += self.feed(
-                ev.SeedStaged(learner_id=name, incarnation=self.lives[name], fragment=fragment)
-            )
+            result += self.feed(ev.SeedStaged(ev.PushKey(name, self.lives[name], 0, fragment)))
         return result
 
     def seed(self, name: str) -> list[ef.Effect]:

@@ -248,9 +248,7 @@ class World(Learners, Checks):
         self.feed(ev.SeedPersisted(versions=versions))
 
     def failure(self, global_step: int) -> ev.PersistFailed:
-        return ev.PersistFailed(
-            global_step=global_step, reason=Reason.DISK_FULL, message="no room", retry_after_s=0.2
-        )
+        return ev.PersistFailed(global_step=global_step, retry_after_s=0.2)
 
     def persist(self, summary: ef.RoundSummary) -> None:
         self.persisting = None

@@ -157,11 +157,7 @@ def seeding():
 
 def upload(s, sizes):
     for size in sizes:
-        s.feed(
-            ev.SeedProgressed(
-                learner_id="a", incarnation=s.lives["a"], fragment=0, staged_bytes=size
-            )
-        )
+        s.feed(ev.SeedProgressed(ev.PushKey("a", s.lives["a"], 0, 0), staged_bytes=size))
         s.advance(TIMEOUT_S / 2)
 
 
@@ -177,7 +173,7 @@ def upload(s, sizes):
 def test_a_seeder_is_kept_while_new_chunks_arrive(sizes, refusal):
     s = seeding()
     upload(s, sizes)
-    assert s.core.seeding.refusal("a", s.lives["a"], 0) is refusal
+    assert s.core.seeding.refusal(ev.PushKey("a", s.lives["a"], 0, 0)) is refusal
 
 
 def test_a_seeder_that_repeats_a_fragment_is_replaced_and_the_next_gets_longer():
@@ -189,6 +185,6 @@ def test_a_seeder_that_repeats_a_fragment_is_replaced_and_the_next_gets_longer()
     s.join("b")
     s.up("c")
     s.advance(2 * TIMEOUT_S - 0.1)
-    assert s.core.seeding.refusal("b", s.lives["b"], 0) is None
+    assert s.core.seeding.refusal(ev.PushKey("b", s.lives["b"], 0, 0)) is None
     s.advance(0.2)
     assert s.core.state.seeder is None

@@ -124,11 +124,11 @@ def test_only_the_first_learner_to_join_seeds():
         ("a", s.lives["a"])
     ]
     assert only(s.up("b"), ef.GrantSeed) == []
-    assert s.core.seeding.refusal("b", s.lives["b"], 0) is Reason.NOT_ASKED
-    assert s.core.seeding.refusal("a", Incarnation(1, 9), 0) is Reason.NOT_ASKED
-    assert s.core.seeding.refusal("a", s.lives["a"], 4) is Reason.UNKNOWN_FRAGMENT
-    assert s.core.seeding.refusal("a", s.lives["a"], -1) is Reason.UNKNOWN_FRAGMENT
-    assert s.core.seeding.refusal("a", s.lives["a"], 3) is None
+    assert s.core.seeding.refusal(ev.PushKey("b", s.lives["b"], 0, 0)) is Reason.NOT_ASKED
+    assert s.core.seeding.refusal(ev.PushKey("a", Incarnation(1, 9), 0, 0)) is Reason.NOT_ASKED
+    assert s.core.seeding.refusal(ev.PushKey("a", s.lives["a"], 0, 4)) is Reason.UNKNOWN_FRAGMENT
+    assert s.core.seeding.refusal(ev.PushKey("a", s.lives["a"], 0, -1)) is Reason.UNKNOWN_FRAGMENT
+    assert s.core.seeding.refusal(ev.PushKey("a", s.lives["a"], 0, 3)) is None
     assert s.stage_seed("b", 0) == []
     assert s.core.state.seeded_fragments == set()
 
@@ -138,7 +138,7 @@ def test_the_seed_is_persisted_once_whole_and_published_once_persisted():
     s.up("a", "b", "c")
     assert s.stage_seed("a", 0, 1, 2, 2) == []
     assert [type(e) for e in s.stage_seed("a", 3)] == [ef.PersistSeed]
-    assert s.core.seeding.refusal("a", s.lives["a"], 0) is Reason.ALREADY_MERGED
+    assert s.core.seeding.refusal(ev.PushKey("a", s.lives["a"], 0, 0)) is Reason.ALREADY_MERGED
     assert s.reasons() == ["persist"]
     assert s.core.state.rounds == []
     effects = s.feed(ev.SeedPersisted(versions=s.seed_versions()))
@@ -214,7 +214,7 @@ def test_stalled_seeder_does_not_block_the_others(opened):
     effects = s.advance(10.0)
     assert "b" in {e.learner_id for e in only(effects, ef.CloseStream)}
     assert [e.learner_id for e in only(s.up("b"), ef.GrantSeed)] == ["b"]
-    assert s.core.seeding.refusal("a", s.lives["a"], 0) is Reason.NOT_ASKED
+    assert s.core.seeding.refusal(ev.PushKey("a", s.lives["a"], 0, 0)) is Reason.NOT_ASKED
 
 
 def test_alone_a_slow_seeder_gets_all_the_time_it_needs():

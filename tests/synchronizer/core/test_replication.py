@@ -2,10 +2,10 @@
 
 import pytest
 
+from synchronizer_server.core.events import RoundHeld
 from synchronizer_server.core.replication import (
     LEAST_BYTES_PER_S,
     Effect,
-    Hold,
     NotifyStandby,
     Release,
     ReplicationCore,
@@ -67,10 +67,10 @@ def test_nothing_is_published_before_every_store_that_may_take_over_has_it():
     core = backed()
     effects = core.on_persisted(11, lease_held=True, now=1.0)
     assert released(effects) == []
-    assert [e.reason for e in effects if isinstance(e, Hold)] == ["replica"]
+    assert [e.reason for e in effects if isinstance(e, RoundHeld)] == ["replica"]
     effects = core.on_acked(S, 11, lease_held=True, now=1.1)
     assert released(effects) == [Release(11, True, True)]
-    assert Hold("", "") in effects
+    assert RoundHeld("", "") in effects
     assert core.published == 11
 
 
@@ -119,7 +119,7 @@ def test_the_acknowledgement_of_the_standby_is_enough_without_the_lease():
 def test_without_standby_and_without_lease_it_pauses_until_the_lease_is_back():
     core = alone()
     effects = core.on_persisted(11, lease_held=False, now=1.0)
-    assert [e.reason for e in effects if isinstance(e, Hold)] == ["lease"]
+    assert [e.reason for e in effects if isinstance(e, RoundHeld)] == ["lease"]
     assert released(core.advance(lease_held=True, now=9.0)) == [Release(11, True, False)]
 
 

@@ -74,7 +74,7 @@ def test_manifest_is_written_after_all_markers_and_the_snapshot_ends_once_durabl
     assert keep.recorded == s.lives
     assert keep.left_out == {}
     assert only(s.feed(ev.Tick()), ef.KeepSnapshot) == [], "kept once"
-    (end,) = only(s.feed(ev.SnapshotKept(global_step=cut)), ef.EndSnapshot)
+    (end,) = only(s.feed(ev.SnapshotEnded(global_step=cut)), ef.EndSnapshot)
     assert (end.global_step, end.participants, end.failure) == (cut, NAMES, "")
     assert s.core.snapshots.pending is None
     assert only(commit(s), ef.BeginSnapshot) == [], "one request, one snapshot"
@@ -90,7 +90,7 @@ def test_at_every_multiple_of_the_setting_one_begins_by_itself_and_a_missed_one_
         if (pending := s.core.snapshots.pending) and s.core.state.committed >= 42:
             for name in NAMES:
                 recorded(s, name, pending.global_step)
-            s.feed(ev.SnapshotKept(global_step=pending.global_step))
+            s.feed(ev.SnapshotEnded(global_step=pending.global_step))
     assert begun == [20, 43, 60]
 
 
@@ -100,12 +100,12 @@ def test_a_complete_run_takes_its_last_snapshot_once_the_learners_have_left():
     while not s.core.state.finished:
         begun += [e.global_step for e in only(commit(s), ef.BeginSnapshot)]
         if s.core.state.committed == 20:
-            s.feed(ev.SnapshotFailed(global_step=20, message="no room"))
+            s.feed(ev.SnapshotEnded(global_step=20, failure="no room"))
     assert begun == [20]
     assert only(leave(s, "a", "b"), ef.BeginSnapshot) == []
     (keep,) = only(leave(s, "c"), ef.KeepSnapshot)
     assert (keep.global_step, keep.recorded, keep.left_out) == (40, {}, {})
-    assert only(s.feed(ev.SnapshotKept(global_step=40)) + s.advance(1.0), ef.BeginSnapshot) == []
+    assert only(s.feed(ev.SnapshotEnded(global_step=40)) + s.advance(1.0), ef.BeginSnapshot) == []
 
 
 @pytest.mark.parametrize(("reason", "num_begun"), [("done", 1), ("SIGTERM", 0)])
@@ -137,7 +137,7 @@ def test_a_request_takes_the_last_round_once_all_learners_have_left():
     for _ in range(2):  # An operator may repeat one that has failed.
         begun = only(s.feed(ev.SnapshotWanted()), ef.BeginSnapshot)
         assert [x.global_step for x in begun] == [s.core.state.committed]
-        s.feed(ev.SnapshotFailed(global_step=s.core.state.committed, message="no room"))
+        s.feed(ev.SnapshotEnded(global_step=s.core.state.committed, failure="no room"))
 
 
 @pytest.mark.parametrize("how", ["leaves", "killed", "fenced"])
@@ -218,7 +218,7 @@ def test_a_live_learner_that_never_returns_is_left_out_after_the_setting_then_as
     keep, waited_s = until_kept(60.0)
     assert sorted(keep.left_out) == ["c"]
     assert waited_s == pytest.approx(40.0, abs=0.5)
-    s.feed(ev.SnapshotKept(global_step=cut))
+    s.feed(ev.SnapshotEnded(global_step=cut))
 
     cut = begin(s)
     s.report(*NAMES)
@@ -233,14 +233,14 @@ def test_snapshot_without_any_checkpoint_is_kept():
     cut = begin(s)
     (keep,) = only(s.leave("a") + s.leave("b") + s.leave("c"), ef.KeepSnapshot)
     assert (keep.global_step, keep.recorded, list(keep.left_out)) == (cut, {}, ["a", "b", "c"])
-    (end,) = only(s.feed(ev.SnapshotKept(global_step=cut)), ef.EndSnapshot)
+    (end,) = only(s.feed(ev.SnapshotEnded(global_step=cut)), ef.EndSnapshot)
     assert (end.failure, end.participants) == ("", ())
 
 
 def test_store_failure_fails_the_snapshot_and_the_next_request_starts_a_new_one():
     s = fleet()
     cut = begin(s)
-    (end,) = only(s.feed(ev.SnapshotFailed(global_step=cut, message="no room")), ef.EndSnapshot)
+    (end,) = only(s.feed(ev.SnapshotEnded(global_step=cut, failure="no room")), ef.EndSnapshot)
     assert end.failure == "no room"
     for name in NAMES:
         assert recorded(s, name, cut) == []
@@ -306,16 +306,16 @@ def test_whatever_happens_every_learner_live_at_the_cut_is_in_it_or_left_out_and
             note(s.advance(1.0))
         elif (pending := s.core.snapshots.pending) is not None:
             if what == "failed":
-                note(s.feed(ev.SnapshotFailed(global_step=cut, message="x")))
+                note(s.feed(ev.SnapshotEnded(global_step=cut, failure="x")))
             elif pending.keeping:
-                note(s.feed(ev.SnapshotKept(global_step=cut)))
+                note(s.feed(ev.SnapshotEnded(global_step=cut)))
     for _ in range(400):
         pending = s.core.snapshots.pending
         if pending is None:
             break
         note(s.advance(1.0))
         if pending.keeping:
-            note(s.feed(ev.SnapshotKept(global_step=pending.global_step)))
+            note(s.feed(ev.SnapshotEnded(global_step=pending.global_step)))
     assert s.core.snapshots.pending is None, "it ends, whatever happens"
     assert sorted(ended) == sorted(at_cut)
 

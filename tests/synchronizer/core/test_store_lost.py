@@ -13,7 +13,7 @@ def test_run_is_not_seeded_once_a_joiner_holds_merged_versions():
     s.feed(ev.SeedForbidden(learner_id="b"))
     assert not only(s.up("c"), ef.GrantSeed)
     assert not only(s.stage_seed("a"), ef.PersistSeed)
-    assert s.core.seeding.refusal("a", s.lives["a"], 0) is Reason.STORE_LOST
+    assert s.core.seeding.refusal(ev.PushKey("a", s.lives["a"], 0, 0)) is Reason.STORE_LOST
     assert not only(s.advance(200.0), ef.PersistSeed)
     assert s.reasons() == ["store_lost"]
     assert "b holds merged versions" in s.details()
