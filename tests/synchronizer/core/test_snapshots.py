@@ -3,7 +3,7 @@
 import re
 
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from decoupled_diloco.values.versions import Incarnation
@@ -267,22 +267,26 @@ STEPS = st.lists(
 
 
 @examples(60)
+@example([("want", "a"), ("up", "c"), ("commit", "a")])
 @given(STEPS)
 def test_whatever_happens_every_learner_live_at_the_cut_is_in_it_or_left_out_and_it_ends_once(
     steps,
 ):
     s = fleet()
     at_cut: dict[int, set[str]] = {}
+    begun: list[int] = []  # At rest, a further request begins the same cut again.
     ended: list[int] = []
 
     def note(effects: list[ef.Effect]) -> None:
         for effect in effects:
             if isinstance(effect, ef.BeginSnapshot):
-                assert len(ended) == len(at_cut), "one at a time"
+                assert ended == begun, "one at a time"
+                begun.append(effect.global_step)
                 at_cut[effect.global_step] = set(effect.awaited)
             elif isinstance(effect, ef.KeepSnapshot):
                 named = set(effect.recorded) | set(effect.left_out)
-                assert named == at_cut[effect.global_step]
+                starting = {x for x, why in effect.left_out.items() if why == STARTING}
+                assert named - starting == at_cut[effect.global_step]
                 assert not set(effect.recorded) & set(effect.left_out)
             elif isinstance(effect, ef.EndSnapshot):
                 ended.append(effect.global_step)
@@ -317,7 +321,7 @@ def test_whatever_happens_every_learner_live_at_the_cut_is_in_it_or_left_out_and
         if pending.keeping:
             note(s.feed(ev.SnapshotEnded(global_step=pending.global_step)))
     assert s.core.snapshots.pending is None, "it ends, whatever happens"
-    assert sorted(ended) == sorted(at_cut)
+    assert ended == begun
 
 
 @pytest.mark.parametrize(
