@@ -12,6 +12,7 @@ import signal
 import time
 from collections.abc import Awaitable, Sequence
 from functools import partial
+from pathlib import Path
 from typing import Final
 
 import click
@@ -151,13 +152,7 @@ class Server:
     async def _open_and_serve(self) -> int:
         settings = self._settings
         self._check_addresses()
-        await self._snapshot_folder.check_at_start(has_peers=bool(settings.peers))
-        snapshots = settings.snapshots
-        uploads = None
-        if isinstance(snapshots, Url):  # The store pins them in a folder, from which they go there.
-            staging = settings.store / STAGING
-            uploads = SnapshotUploads(RemoteSnapshots(snapshots), staging, self._upload_runner)
-            snapshots = staging
+        snapshots, uploads = await self._open_snapshots()
         _prepare_process(settings, self._run)
         membership, lease_store = self._open_membership()
         store = DiskStore(
@@ -172,12 +167,6 @@ class Server:
         store_runner = self._store_runner
         scrubber = Scrubber(
             store.checks, reader=self._check_runner, writer=store_runner, report=self._report_damage
-        )
-        tape_options = TapeOptions(
-            folder=settings.tape_dir or settings.store / "tape",
-            max_bytes=settings.tape_max_mb << 20,
-            is_full=settings.tape == "full",
-            platform=this_platform(),
         )
         resources = Resources(
             store=store,
@@ -201,7 +190,7 @@ class Server:
             scrub=scrubber.scrub,
             num_loaded=lambda: store.num_loaded + (shards.num_loaded if shards else 0),
             store_hang=self._store_watch.describe_hang,
-            tape_options=None if settings.tape == "off" else tape_options,
+            tape_options=None if settings.tape == "off" else _tape_options(settings),
             record_settings=lambda: store.originals.update(
                 record_settings(settings.store, self._run)
             ),
@@ -215,15 +204,26 @@ class Server:
             election = None if lease_store is None else self._election(lease_store, resources)
             return await self._serve(resources, election, scrubber)
         finally:
-            resources.tensors_runner.close()
-            resources.store_runner.close()
-            self._replication_runner.close()
-            self._snapshot_runner.close(WAIT_S)
-            self._upload_runner.close(WAIT_S)
-            self._digest_runner.close()
-            self._check_runner.close()
+            self._close_runners(resources)
             store.close()
             await membership.aclose()
+
+    async def _open_snapshots(self) -> tuple[Path | None, SnapshotUploads | None]:
+        """Returns the folder in which the store pins snapshots, and what uploads them."""
+        await self._snapshot_folder.check_at_start(has_peers=bool(self._settings.peers))
+        if not isinstance(location := self._settings.snapshots, Url):
+            return location, None
+        staging = self._settings.store / STAGING
+        return staging, SnapshotUploads(RemoteSnapshots(location), staging, self._upload_runner)
+
+    def _close_runners(self, resources: Resources) -> None:
+        resources.tensors_runner.close()
+        resources.store_runner.close()
+        self._replication_runner.close()
+        self._snapshot_runner.close(WAIT_S)
+        self._upload_runner.close(WAIT_S)
+        self._digest_runner.close()
+        self._check_runner.close()
 
     def _room_check(self, shards: Sequence[ShardView]) -> RoomCheck | None:
         """Returns None unless the first join may replace the recipe's values."""
@@ -505,3 +505,12 @@ def _prepare_process(settings: ServerSettings, run: RunSettings | None = None) -
     use_threads(threads_for(settings.threads, run) if run else settings.threads or 1)
     backend.load()
     linalg.load()
+
+
+def _tape_options(settings: ServerSettings) -> TapeOptions:
+    return TapeOptions(
+        folder=settings.tape_dir or settings.store / "tape",
+        max_bytes=settings.tape_max_mb << 20,
+        is_full=settings.tape == "full",
+        platform=this_platform(),
+    )

@@ -15,13 +15,13 @@ from decoupled_diloco.storage.run_identity import inherited_tokens, parent_of, u
 from decoupled_diloco.storage.snapshots import SnapshotName
 from decoupled_diloco.telemetry.journal import Journal
 from synchronizer_server.core.records import RoundRecord
-from synchronizer_server.core.state import after_failover
+from synchronizer_server.core.state import Restored, after_failover
 from synchronizer_server.core.synchronizer import SynchronizerCore
 from synchronizer_server.fragments.updates import without_values
 from synchronizer_server.leader.dependencies import AwakeClock, Resources
 from synchronizer_server.leader.engine import Engine
 from synchronizer_server.leader.joining import JoinHandler
-from synchronizer_server.membership.base import Membership, MembershipState
+from synchronizer_server.membership.base import Membership
 from synchronizer_server.node.branch import with_own_data
 from synchronizer_server.replication.replicas import Replicas
 from synchronizer_server.service.switchboard import Leading
@@ -63,27 +63,19 @@ async def assemble(
         DilocoError: STORE_CORRUPT, STORE_LOST, RUN_MISMATCH, CONFIG_CONFLICT.
     """
     check_codecs(settings)
-    store = resources.store
-    # Off the event loop, which must renew the lease while a large store or layout is read.
-    submit = resources.store_runner.submit
-    loaded = await submit(load or store.load)
-    if loaded is None:
-        await _check_not_lost(resources.membership, settings.run_id)
-    await submit(resources.record_settings)
+    loaded = await _load(resources, settings.run_id, load or resources.store.load)
     layout = restored = None
     if loaded is not None:
-        description = await submit(store.read_run)
-        layout = await submit(partial(layout_from, description, settings))
+        description = await resources.store_runner.submit(resources.store.read_run)
+        layout = await resources.store_runner.submit(partial(layout_from, description, settings))
         settings = settings_for(description, settings)
-        record = with_own_data(loaded[0], description, settings)
-        loaded = record, loaded[1]
-        _check_data(record, settings)
-        restored = restored_from(record, await _read_back(resources.membership), settings.quorum)
+        loaded = with_own_data(loaded[0], description, settings), loaded[1]
+        restored = await _restore(loaded[0], settings, resources.membership)
         restored = dataclasses.replace(restored, inherited_tokens=inherited_tokens(description))
         if claim is not None:
             restored = after_failover(restored, settings)
     if claim is None:
-        term = 1 + store.highest_term()
+        term = 1 + resources.store.highest_term()
         claim = Claim(run_id=settings.run_id, term=term, leader_id=secrets.token_hex(8))
     clock = AwakeClock(resources.clock)
     num_fragments = 0 if layout is None else layout.num_fragments
@@ -101,18 +93,34 @@ async def assemble(
         layout=layout,
         went_back=None if loaded is None else loaded[0].data.went_back,
     )
-    if engine.tape_options is not None:
-        engine.tape = TapeSession(engine.tape_options, core.state, restored, engine.store_runner)
-    await submit(partial(_begin_term, engine, loaded))
-    _start(engine, loaded)
-    await engine.buffers.load()
-    engine.positions.save_soon()
-    engine.curves.save_soon()
+    await _open_term(engine, loaded, restored)
     if before_serving is not None:
         await before_serving()
     if loaded is not None:
         await engine.rounds.mark_seeded()  # Redis may have been down when the run was seeded
     return Leading(engine, _join_handler(engine))
+
+
+async def _load(
+    resources: Resources, run_id: str, load: Callable[[], Loaded | None]
+) -> Loaded | None:
+    # Off the event loop, which must renew the lease while a large store is read.
+    loaded = await resources.store_runner.submit(load)
+    if loaded is None:
+        await _check_not_lost(resources.membership, run_id)
+    await resources.store_runner.submit(resources.record_settings)
+    return loaded
+
+
+async def _open_term(engine: Engine, loaded: Loaded | None, restored: Restored | None) -> None:
+    """Begins the term on the tape and in the store, and gives the engine the store's content."""
+    if (options := engine.tape_options) is not None:
+        engine.tape = TapeSession(options, engine.core.state, restored, engine.store_runner)
+    await engine.store_runner.submit(partial(_begin_term, engine, loaded))
+    _start(engine, loaded)
+    await engine.buffers.load()
+    engine.positions.save_soon()
+    engine.curves.save_soon()
 
 
 def _join_handler(engine: Engine) -> JoinHandler:
@@ -211,10 +219,12 @@ def _check_data(record: RoundRecord, settings: RunSettings) -> None:
         )
 
 
-async def _read_back(membership: Membership) -> MembershipState | None:
-    """Returns the membership's state, or None if it is unavailable."""
+async def _restore(record: RoundRecord, settings: RunSettings, membership: Membership) -> Restored:
+    """Returns what the core resumes from: the record, and the members if Redis has them."""
+    _check_data(record, settings)
     try:
-        return await membership.read_back()
+        members = await membership.read_back()
     except DilocoError as error:
         logger.warning("using the members and quorum of the last round record: %s", error)
-        return None
+        members = None
+    return restored_from(record, members, settings.quorum)

@@ -398,12 +398,8 @@ def restore_stores(
     staging = paths[0] / STAGING
     folder, url = (staging, snapshots) if isinstance(snapshots, Url) else (snapshots, None)
     with contextlib.ExitStack() as stack:
-        stores = [
-            stack.enter_context(
-                contextlib.closing(DiskStore(path, run_id, snapshots=folder, origin=url))
-            )
-            for path in paths
-        ]
+        opened = (DiskStore(path, run_id, snapshots=folder, origin=url) for path in paths)
+        stores = [stack.enter_context(contextlib.closing(store)) for store in opened]
         highest_term = max(store.highest_term() for store in stores)
         location = snapshots or paths[0] / SNAPSHOTS
         manifests = complete_snapshots(location)
