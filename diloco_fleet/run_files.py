@@ -15,7 +15,7 @@ from typing import Final
 
 import msgspec
 
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import Reason, UsageError, conflict
 from decoupled_diloco.files import storage_errors, write_file
 from decoupled_diloco.storage.store_format import SHARDS_FOLDER, STORES_OF_A_RUN
 
@@ -269,8 +269,7 @@ def is_running(files: RunFiles) -> bool:
 
 def occupied_error(files: RunFiles) -> UsageError:
     """Returns the error for a run directory in which a fleet is running."""
-    return UsageError(
-        Reason.CONFIG_CONFLICT,
+    return conflict(
         f"a fleet is running in {files.root}; stop it first, or choose another --name",
         path=files.root,
     )

@@ -12,7 +12,7 @@ import importlib
 from collections.abc import Sequence
 from typing import Any
 
-from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.errors import DilocoError, Reason, UsageError, invalid
 
 __all__ = ["DilocoError", "Reason", "UsageError"]
 
@@ -29,4 +29,4 @@ def import_extra(name: str, needed_by: str, alternative: str = "") -> Any:  # no
         return importlib.import_module(name)
     except ImportError as error:
         why = f"{needed_by} needs the Python package {name}: pip install {name}{alternative}"
-        raise UsageError(Reason.CONFIG_INVALID, why) from error
+        raise invalid(why) from error

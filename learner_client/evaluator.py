@@ -18,7 +18,7 @@ import torch.distributed as dist
 from torch import nn
 
 from decoupled_diloco.config.loading import ENV_PREFIX, load_settings
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import conflict, invalid
 from decoupled_diloco.layout import Role, TensorSpec
 from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.values.curves import check_names
@@ -135,10 +135,9 @@ class Evaluator:
         self._model = model
         self._address = address or defaults.address
         if not self._address:
-            raise UsageError(
-                Reason.CONFIG_CONFLICT,
+            raise conflict(
                 "the evaluator has no address; start the script with `diloco run "
-                f"--evaluate-command`, set {ENV_PREFIX}ADDRESS, or pass address=...",
+                f"--evaluate-command`, set {ENV_PREFIX}ADDRESS, or pass address=..."
             )
         self._security = security or defaults.security()
         self._every = _every(every)
@@ -189,9 +188,8 @@ class Evaluator:
     def peek(self) -> PublishedCopy | None:
         """Waits for the copy that the loop yields next, without loading it; None at the end."""
         if not self._is_open:
-            raise UsageError(
-                Reason.CONFIG_CONFLICT,
-                "the evaluator is not open; iterate inside `with Evaluator(model) as evaluator:`",
+            raise conflict(
+                "the evaluator is not open; iterate inside `with Evaluator(model) as evaluator:`"
             )
         if self._next is None and (described := self._on_root(self._take)) is not None:
             _reshard(self._model)
@@ -274,9 +272,7 @@ class Evaluator:
 
     def _send(self, copy: PublishedCopy, values: Mapping[str, float]) -> None:
         if not self._is_open:
-            raise UsageError(
-                Reason.CONFIG_CONFLICT, "the evaluator is closed; record inside its `with` block"
-            )
+            raise conflict("the evaluator is closed; record inside its `with` block")
         if self._follower is None:
             return
         if not self._follower.record(copy.term, copy.global_step, copy.num_tokens, values):
@@ -299,9 +295,8 @@ def _number(name: str, value: SupportsFloat) -> float:
     try:
         return float(value.detach() if isinstance(value, torch.Tensor) else value)
     except (TypeError, ValueError, RuntimeError, OverflowError) as error:
-        raise UsageError(
-            Reason.CONFIG_INVALID,
-            f"the value of {name!r} is not one number ({error}); reduce it, as with mean()",
+        raise invalid(
+            f"the value of {name!r} is not one number ({error}); reduce it, as with mean()"
         ) from error
 
 

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field, fields
 from pathlib import Path
 from typing import Final
 
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import invalid
 from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.fingerprints import check_fingerprints
@@ -94,7 +94,7 @@ class LearnerOptions:
         self.client = client = self._read_settings(self._environ)
         self.frozen_weights = self.frozen_weights or client.frozen_weights
         if self.learner_id == "":
-            raise UsageError(Reason.CONFIG_INVALID, "learner_id is empty; give a stable name")
+            raise invalid("learner_id is empty; give a stable name")
         self.learner_id = self.learner_id or ("local" if self.is_local else client.learner_id)
         for name in ("run_id", "merged_buffers", "connections"):
             if getattr(self, name) is None:
@@ -105,10 +105,9 @@ class LearnerOptions:
         self.fingerprints = _resolve_fingerprints(self.fingerprints or {}, client.fingerprints)
         self.behaviors = self._select_behaviors()
         if self.tokenizer is not None and not hasattr(self.tokenizer, "save_pretrained"):
-            raise UsageError(
-                Reason.CONFIG_INVALID,
+            raise invalid(
                 f"tokenizer is a {type(self.tokenizer).__name__}, which has no save_pretrained; "
-                "give a tokenizer or a processor of transformers, or leave it out",
+                "give a tokenizer or a processor of transformers, or leave it out"
             )
 
     def load_security(self) -> Security:
@@ -147,8 +146,6 @@ def _resolve_fingerprints(given: Mapping[str, str], pairs: Sequence[str]) -> dic
     for pair in pairs:
         name, equals, value = pair.partition("=")
         if not equals:
-            raise UsageError(
-                Reason.CONFIG_INVALID, f"DILOCO_FINGERPRINTS has {pair!r}; write NAME=TEXT"
-            )
+            raise invalid(f"DILOCO_FINGERPRINTS has {pair!r}; write NAME=TEXT")
         stated[name] = value
     return check_fingerprints({name: value for name, value in stated.items() if value})

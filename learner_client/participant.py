@@ -19,7 +19,7 @@ import torch
 from torch.optim import LBFGS
 
 from decoupled_diloco import kernels
-from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.errors import DilocoError, Reason, conflict, invalid
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.endings import SCRIPT_ENDED, RunProgress
 from decoupled_diloco.values.versions import Incarnation, Version
@@ -178,10 +178,9 @@ class Participant(ABC):
             cause = "has no end, because the loader has no length; give the run --total-tokens"
         else:
             return
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
+        raise conflict(
             f"the learning rate follows the run's progress, which {cause}, or let the loop step a "
-            "scheduler that the learner is not given",
+            "scheduler that the learner is not given"
         )
 
     def _attach_to(
@@ -344,7 +343,7 @@ class Participant(ABC):
             UsageError: ``CONFIG_INVALID`` if the number is negative.
         """
         if num_samples < 0:
-            raise UsageError(Reason.CONFIG_INVALID, f"num_samples is {num_samples}; at least 0")
+            raise invalid(f"num_samples is {num_samples}; at least 0")
         self._num_samples = (self._num_samples or 0) + int(num_samples)
 
     def record_epochs(self, epochs: float) -> None:
@@ -541,9 +540,7 @@ class Participant(ABC):
         """
         _ = self._view
         if batches_per_step < 1:
-            raise UsageError(
-                Reason.CONFIG_INVALID, f"batches_per_step is {batches_per_step}; at least 1"
-            )
+            raise invalid(f"batches_per_step is {batches_per_step}; at least 1")
         reader = self._position.add_reader(loader, start, None, batches_per_step)
         if set_epoch is not None:
             reader.epochs.set_epoch = set_epoch
@@ -745,10 +742,9 @@ class Participant(ABC):
         # The first call of ``batches`` may be about to give the run its length.
         is_pending = view.settings.epochs and not self._meter.num_steps
         if not (view.settings.has_end or view.progress.has_end or is_pending):
-            raise UsageError(
-                Reason.CONFIG_CONFLICT,
+            raise conflict(
                 "progress needs a run with an end; set total_tokens or total_global_steps, or give "
-                "batches() a loader that has a length, and epochs",
+                "batches() a loader that has a length, and epochs"
             )
         return self._schedule.part_of(self._view.progress).share
 
@@ -768,11 +764,10 @@ class Participant(ABC):
             UsageError: ``CONFIG_CONFLICT`` if this learner is beyond ``settings.num_learners``.
         """
         if self.shard >= (num_learners := self.settings.num_learners):
-            raise UsageError(
-                Reason.CONFIG_CONFLICT,
+            raise conflict(
                 f"this data is divided among {num_learners} learners, and all their shards are "
                 "taken; give batches() the whole data set, give this learner the id of one that "
-                "has left, or begin a run with more num_learners",
+                "has left, or begin a run with more num_learners"
             )
         return self._share
 
@@ -993,7 +988,7 @@ class Participant(ABC):
 
 def _check_amount(name: str, value: float) -> float:
     if not 0 <= value < math.inf:
-        raise UsageError(Reason.CONFIG_INVALID, f"{name} is {value}; give a finite number >= 0")
+        raise invalid(f"{name} is {value}; give a finite number >= 0")
     return value
 
 
@@ -1020,9 +1015,8 @@ def _check_workers(loader: object) -> None:
         return
     context = getattr(loader, "multiprocessing_context", None) or multiprocessing
     if context.get_start_method() == "fork":
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
+        raise conflict(
             "gRPC's fork handlers are on, as when grpc is imported before Learner, and would kill "
             "this loader's workers; start Python with GRPC_ENABLE_FORK_SUPPORT=0, or give the "
-            'loader multiprocessing_context="spawn"',
+            'loader multiprocessing_context="spawn"'
         )

@@ -15,7 +15,7 @@ from typing import Final
 import torch
 
 from decoupled_diloco import fault_points
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import Reason, conflict, invalid
 from decoupled_diloco.recipes import AUTO_RECIPE
 from decoupled_diloco.rpc.frozen import FrozenTensor
 from decoupled_diloco.values.endings import SCRIPT_ENDED, RunProgress
@@ -182,9 +182,7 @@ class Session:
 
     def _open_worker(self, loop: asyncio.AbstractEventLoop | None) -> Worker | LocalRun:
         if self._worker is not None:
-            raise UsageError(
-                Reason.CONFIG_CONFLICT, "a Learner is entered once; create a new one to join again"
-            )
+            raise conflict("a Learner is entered once; create a new one to join again")
         self.exchange.connection.errands.open(loop)
         self.states.before_join()
         options = self._options
@@ -285,7 +283,7 @@ class Session:
         worker = self._running()
         began = self._clock()
         if num_tokens < 0:
-            raise UsageError(Reason.CONFIG_INVALID, f"num_tokens is {num_tokens}; at least 0")
+            raise invalid(f"num_tokens is {num_tokens}; at least 0")
         self.exchange.connection.raise_if_failed()
         self.exchange.record_signals(signals)
         self.states.before_step()
@@ -502,9 +500,7 @@ class Session:
     def load_state_dict(self, state: Mapping[str, torch.Tensor]) -> None:
         """See ``Learner.load_state_dict``."""
         if self._worker is not None:
-            raise UsageError(
-                Reason.CONFIG_CONFLICT, "load the state before entering: the learner has joined"
-            )
+            raise conflict("load the state before entering: the learner has joined")
         self.states.declare_restored(saved_state_from(state))
 
     def _wake(self) -> None:

@@ -24,7 +24,7 @@ from decoupled_diloco.config.flags import (
 )
 from decoupled_diloco.config.loading import Loaded, cli_errors, click_options, load_settings
 from decoupled_diloco.config.text_files import read_text
-from decoupled_diloco.errors import EXIT_OK, DilocoError, Reason, UsageError
+from decoupled_diloco.errors import EXIT_OK, DilocoError, conflict, invalid
 from decoupled_diloco.recipe_choice import describe_defaults
 from decoupled_diloco.rpc.event_loop import loop_factory
 from decoupled_diloco.settings import RunSettings
@@ -77,9 +77,8 @@ def serve(config_file: Path | None, trainer_json_file: Path | None, **flags: obj
         try:
             flags["trainer_json"] = read_text(trainer_json_file)
         except ValueError as error:
-            raise UsageError(
-                Reason.CONFIG_INVALID,
-                f"--trainer-json-file {trainer_json_file} cannot be read: {error}",
+            raise invalid(
+                f"--trainer-json-file {trainer_json_file} cannot be read: {error}"
             ) from error
     settings = _load(ServerSettings, "synchronizer", flags, config_file).value
     configure_logging(log_format=settings.log_format, process="synchronizer")
@@ -190,7 +189,7 @@ def restore(
     location = path_or_url(snapshots) if snapshots else None
     if peers and (snapshots or branch_from):
         why = "--peers is for snapshots in the stores; leave it out, and restore into every store"
-        raise UsageError(Reason.CONFIG_CONFLICT, why)
+        raise conflict(why)
     if once and was_restored(store, location, SnapshotName.parse(snapshot)):
         click.echo(f"the run was already restored from snapshot {snapshot}; nothing is changed")
         return EXIT_OK

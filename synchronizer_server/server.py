@@ -18,7 +18,7 @@ from typing import Final
 import click
 
 from decoupled_diloco import open_files
-from decoupled_diloco.errors import EXIT_OK, EXIT_TERMINATED, DilocoError, Reason, UsageError
+from decoupled_diloco.errors import EXIT_OK, EXIT_TERMINATED, DilocoError, Reason, conflict
 from decoupled_diloco.kernels import backend, linalg, this_platform, use_threads
 from decoupled_diloco.rpc.channel import (
     Address,
@@ -32,11 +32,7 @@ from decoupled_diloco.security.codes import DEFAULT_DAYS, Code
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.tasks import cancel, first_of
 from decoupled_diloco.telemetry.journal import Journal
-from decoupled_diloco.v1 import (
-    admin_pb2_grpc,
-    replication_pb2_grpc,
-    synchronizer_pb2_grpc,
-)
+from decoupled_diloco.v1 import admin_pb2_grpc, replication_pb2_grpc, synchronizer_pb2_grpc
 from decoupled_diloco.v1.admin_pb2 import InviteRequest
 from decoupled_diloco.values.urls import Url
 from synchronizer_server.capacity.check import check_capacity, has_usual_memory
@@ -69,11 +65,7 @@ from synchronizer_server.rpc.refusals import Refusals
 from synchronizer_server.runner import Runner, ThreadRunner
 from synchronizer_server.service.admin import AdminService
 from synchronizer_server.service.health import add_reflection
-from synchronizer_server.service.switchboard import (
-    ReplicationService,
-    Switchboard,
-    add_misdirected,
-)
+from synchronizer_server.service.switchboard import ReplicationService, Switchboard, add_misdirected
 from synchronizer_server.service.synchronizer import SynchronizerService
 from synchronizer_server.settings import ServerSettings
 from synchronizer_server.shards.group import DeferredSync, Shards
@@ -289,9 +281,8 @@ class Server:
         settings = self._settings
         if settings.redis is None:
             if settings.peers:
-                raise UsageError(
-                    Reason.CONFIG_CONFLICT,
-                    "peers are given but no redis: leader election needs Redis; give --redis",
+                raise conflict(
+                    "peers are given but no redis: leader election needs Redis; give --redis"
                 )
             return Membership(), None
         timeout_s = min(2.0, self._run.lease_timeout_s / 2)

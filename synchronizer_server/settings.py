@@ -6,7 +6,7 @@ from pathlib import Path
 
 from decoupled_diloco.codecs import MAX_PARTS
 from decoupled_diloco.config.fields import Group, check_limits, choice, setting
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import UsageError, conflict, invalid
 from decoupled_diloco.layout import MAX_SHARDS
 from decoupled_diloco.rpc.channel import is_loopback, parse_address
 from decoupled_diloco.security.settings import SecuritySettings
@@ -268,55 +268,46 @@ class ServerSettings(SecuritySettings):
         try:
             shards = [str(parse_address(address)) for address in self.shards]
         except UsageError:
-            raise UsageError(
-                Reason.CONFIG_INVALID,
+            raise invalid(
                 f"shard_addresses is {self.shard_addresses!r}; expected host:port for each shard, "
-                "separated by commas",
+                "separated by commas"
             ) from None
         if len(shards) == 1 or len(shards) > MAX_SHARDS:
-            raise UsageError(
-                Reason.CONFIG_INVALID,
+            raise invalid(
                 f"shard_addresses names {len(shards)}; give 2 to {MAX_SHARDS}, or none for a "
-                "synchronizer that holds the model itself",
+                "synchronizer that holds the model itself"
             )
         for index, address in enumerate(shards):
             if address in (*shards[:index], self.address, *self.peer_addresses):
-                raise UsageError(
-                    Reason.CONFIG_CONFLICT,
+                raise conflict(
                     f"shard_addresses names {address}, which is another shard or a synchronizer; "
-                    "give each shard an address of its own",
+                    "give each shard an address of its own"
                 )
 
     def _check_security(self) -> None:
         if self.known_tokens is not None and self.tls_cert is None:
-            raise UsageError(
-                Reason.CONFIG_CONFLICT,
-                "known_tokens is given without tls_cert: tokens are accepted only over TLS",
+            raise conflict(
+                "known_tokens is given without tls_cert: tokens are accepted only over TLS"
             )
         if (
             self.known_tokens is not None
             and (self.peers or self.shards)
             and self.token_file is None
         ):
-            raise UsageError(
-                Reason.CONFIG_CONFLICT,
+            raise conflict(
                 "known_tokens and peers or shards are given without token_file: each synchronizer "
-                "needs a token to connect to them",
+                "needs a token to connect to them"
             )
         if self.known_tokens is not None and self.authority is not None:
-            raise UsageError(
-                Reason.CONFIG_CONFLICT,
+            raise conflict(
                 "known_tokens and authority are both given, but a port takes either tokens or "
-                "certificates; leave one of them out",
+                "certificates; leave one of them out"
             )
         has_tls = self.tls_cert or self.authority or self.needs_authority
         if self.denied_file is not None and not has_tls:
-            raise UsageError(
-                Reason.CONFIG_CONFLICT,
+            raise conflict(
                 "denied_file is given without tls_cert: plaintext connections carry no peer name, "
-                "so no peer would be refused",
+                "so no peer would be refused"
             )
         if (self.redis_cert is None) != (self.redis_key is None):
-            raise UsageError(
-                Reason.CONFIG_CONFLICT, "redis_cert and redis_key go together: give both"
-            )
+            raise conflict("redis_cert and redis_key go together: give both")

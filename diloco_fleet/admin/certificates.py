@@ -24,7 +24,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from decoupled_diloco import presence
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import Reason, UsageError, conflict, invalid
 from decoupled_diloco.files import storage_errors, write_file
 from decoupled_diloco.security.authority import KEY_MODE, TLS_FILES, tls_settings
 from decoupled_diloco.security.certificates import (
@@ -80,10 +80,9 @@ class Principal:
         found = parse_typed_principal(text)
         if found is None or found[0] not in MEMBERS:
             roles = ", ".join(role for role in Role if role in MEMBERS)
-            raise UsageError(
-                Reason.CONFIG_INVALID,
+            raise invalid(
                 f"{text[:160]!r} is not ROLE/NAME, such as learner/learner-0; roles are {roles}, "
-                "names are of letters, digits, '-', '_' and '.'",
+                "names are of letters, digits, '-', '_' and '.'"
             )
         return cls(*found)
 
@@ -120,10 +119,9 @@ class CertificateFolder:
             # The certificates of a CA whose key is only stored elsewhere would all fail.
             is_away = presence.exists(self._ca_cert) and not presence.exists(self._ca_key)
             if is_away and self._existing is not Existing.OVERWRITE:
-                raise UsageError(
-                    Reason.CONFIG_CONFLICT,
+                raise conflict(
                     f"{self._ca_cert} exists but {self._ca_key} does not; bring the key of that "
-                    "authority back, or create a new authority with --overwrite",
+                    "authority back, or create a new authority with --overwrite"
                 )
             pair = new_authority(name, now=self._now, days=days)
             self._write(self._ca_key, pair.key, mode=KEY_MODE)
@@ -254,10 +252,7 @@ class CertificateFolder:
         """
         there = [path for path in paths if presence.exists(path)]
         if there and self._existing is Existing.REFUSE:
-            raise UsageError(
-                Reason.CONFIG_CONFLICT,
-                f"{there[0]} already exists; --keep keeps it, --overwrite replaces it",
-            )
+            raise conflict(f"{there[0]} already exists; --keep keeps it, --overwrite replaces it")
         return len(there) == len(paths) and self._existing is Existing.KEEP
 
     def _is_good(
@@ -360,10 +355,9 @@ def _secret(name: str, files: Mapping[str, Path]) -> dict[str, Any]:
         with storage_errors(path, "reading"):
             contents[key] = path.read_bytes()
     if sum(map(len, contents.values())) > _MAX_BYTES:
-        raise UsageError(
-            Reason.CONFIG_INVALID,
+        raise invalid(
             f"Secret {name} would exceed Kubernetes's limit of 1 MiB; divide the learners among "
-            "several datacenter names, each in a namespace of its own",
+            "several datacenter names, each in a namespace of its own"
         )
     data = {key: base64.b64encode(content).decode() for key, content in contents.items()}
     return {"apiVersion": "v1", "kind": "Secret", "metadata": {"name": name}, "data": data}

@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from decoupled_diloco.config.loading import ENV_PREFIX, check_environ, given_variables
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import Reason, UsageError, conflict
 
 FIXED: Final = frozenset(
     """
@@ -62,9 +62,8 @@ def check_compose_variables(environ: Mapping[str, str]) -> None:
         name = variable.removeprefix(ENV_PREFIX).lower()
         if name in FIXED or name in ELSEWHERE:
             other = ELSEWHERE.get(name, "a Compose file of your own, for one service")
-            raise UsageError(
-                Reason.CONFIG_CONFLICT,
-                f"{variable} does not apply to a whole Compose fleet; remove it, and use {other}",
+            raise conflict(
+                f"{variable} does not apply to a whole Compose fleet; remove it, and use {other}"
             )
     for variable in environ.keys() - OWN:
         for near in difflib.get_close_matches(variable, OWN, n=1, cutoff=_TYPO):

@@ -24,7 +24,7 @@ from decoupled_diloco.config import spellings
 from decoupled_diloco.config.fields import settings_of
 from decoupled_diloco.config.flags import ADDRESSES
 from decoupled_diloco.config.loading import click_options, load_settings, variables_for
-from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.errors import DilocoError, Reason, UsageError, conflict, invalid
 from decoupled_diloco.security.authority import OPERATOR_ADDRESS, tls_settings
 from decoupled_diloco.security.credentials import PLAINTEXT, Security
 from decoupled_diloco.security.settings import SecuritySettings
@@ -154,12 +154,12 @@ def named_place(flags: Mapping[str, Any]) -> Place | None:
     }
     given = [name for name, place in places.items() if place is not None]
     if len(given) > 1:
-        raise UsageError(Reason.CONFIG_CONFLICT, f"give {given[0]} or {given[1]}, not both")
+        raise conflict(f"give {given[0]} or {given[1]}, not both")
     if not given:
         return in_cluster if namespace else None
     place = places[given[0]] if run is None else _place_of(run, in_cluster.namespace)
     if namespace and not isinstance(place, Clusters):
-        raise UsageError(Reason.CONFIG_CONFLICT, f"give {given[0]} or --namespace, not both")
+        raise conflict(f"give {given[0]} or --namespace, not both")
     return place
 
 
@@ -212,7 +212,7 @@ def open_target(flags: Mapping[str, Any], place: Place | None = None) -> Iterato
     """
     match place or find_place(flags):
         case Url() as url:
-            raise UsageError(Reason.CONFIG_INVALID, f"{url} is no running fleet; give its address")
+            raise invalid(f"{url} is no running fleet; give its address")
         case Clusters() as clusters:
             with _open_in_clusters(clusters, security_of(flags, is_run_dir=False)) as target:
                 yield target
@@ -245,10 +245,9 @@ def security_of(flags: Mapping[str, Any], *, is_run_dir: bool) -> Security:
     """
     if is_run_dir:
         if given := [x for x in _SECURITY_NAMES if flags.get(x) is not None and x != "insecure"]:
-            raise UsageError(
-                Reason.CONFIG_CONFLICT,
+            raise conflict(
                 f"{given[0]} is given without an address: fleets of `diloco run` use plaintext "
-                "within this machine; give --address",
+                "within this machine; give --address"
             )
         return PLAINTEXT
     environ = variables_for(SecuritySettings, os.environ)

@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Final
 
-from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.errors import DilocoError, conflict
 from diloco_fleet.chaos.conductor import Action, Conductor, Heal, Phase
 from diloco_fleet.chaos.injector import Injector
 from diloco_fleet.chaos.judge import Verdict, check_all, compute_figures, decide, describe_spikes
@@ -221,8 +221,7 @@ def lock_fleet(fleet: str) -> Iterator[None]:
         except OSError as error:
             if error.errno != errno.EADDRINUSE:
                 raise
-            raise UsageError(
-                Reason.CONFIG_CONFLICT,
-                f"another `diloco chaos run` is running on {fleet}; wait for it to end, or stop it",
+            raise conflict(
+                f"another `diloco chaos run` is running on {fleet}; wait for it to end, or stop it"
             ) from error
         yield

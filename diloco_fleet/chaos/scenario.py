@@ -8,18 +8,10 @@ from dataclasses import asdict, dataclass, field
 from enum import StrEnum
 from typing import Any, Final
 
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import UsageError, invalid
 from decoupled_diloco.fault_points import FaultPoint
 from decoupled_diloco.layout import MAX_SHARDS
-from diloco_fleet.chaos.targets import (
-    DONOR,
-    REDIS,
-    REST,
-    SHARD,
-    check_target,
-    is_random,
-    role_of,
-)
+from diloco_fleet.chaos.targets import DONOR, REDIS, REST, SHARD, check_target, is_random, role_of
 from diloco_fleet.run_files import SYNCHRONIZER
 
 _LONGEST_S: Final = 7 * 86400.0
@@ -139,7 +131,7 @@ POINTS: Final = frozenset(str(point) for point in FaultPoint)
 
 
 def _wrong(where: str, message: str) -> UsageError:
-    return UsageError(Reason.CONFIG_INVALID, f"{where}: {message}")
+    return invalid(f"{where}: {message}")
 
 
 def _check_ranges(where: str, section: object, **ranges: tuple[float, float]) -> None:

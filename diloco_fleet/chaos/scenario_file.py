@@ -28,7 +28,7 @@ from decoupled_diloco.config import spellings
 from decoupled_diloco.config.loading import refuse_unknown
 from decoupled_diloco.config.tables import from_table, merged
 from decoupled_diloco.config.text_files import parse_toml, read_text
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import invalid
 from diloco_fleet.chaos.scenario import (
     AbortWhen,
     Direction,
@@ -70,9 +70,7 @@ def load_scenario(name: str, *, short: bool = False) -> Scenario:
         try:
             text = read_text(path)
         except ValueError as error:
-            raise UsageError(
-                Reason.CONFIG_INVALID, f"scenario {path} cannot be read: {error}", path=path
-            ) from error
+            raise invalid(f"scenario {path} cannot be read: {error}", path=path) from error
         return parse_scenario(text, path.stem, where=str(path), short=short)
     refuse_unknown([name], SHIPPED, "diloco chaos (a file ends in .toml)", "scenario")
     shipped = resources.files("diloco_fleet.chaos") / "scenarios" / f"{name}.toml"
@@ -84,7 +82,7 @@ def parse_scenario(text: str, name: str, *, where: str, short: bool = False) -> 
     try:
         document = parse_toml(text)
     except ValueError as error:
-        raise UsageError(Reason.CONFIG_INVALID, f"scenario {where}: {error}") from error
+        raise invalid(f"scenario {where}: {error}") from error
     where = f"scenario {where}"
     refuse_unknown(document, [*_TOP, *_TABLES, "faults", _SHORT], where, "key")
     changes = _table(document.pop(_SHORT, {}), f"{where}, [short]")
@@ -92,15 +90,12 @@ def parse_scenario(text: str, name: str, *, where: str, short: bool = False) -> 
     if short:
         document = merged(document, changes)
     if "duration_s" not in document:
-        raise UsageError(
-            Reason.CONFIG_INVALID,
-            f"{where}: it has no end: give duration_s, the seconds within which faults begin",
+        raise invalid(
+            f"{where}: it has no end: give duration_s, the seconds within which faults begin"
         )
     faults = document.pop("faults", [])
     if not isinstance(faults, list) or not faults:
-        raise UsageError(
-            Reason.CONFIG_INVALID, f"{where}: it has no fault; faults are tables: [[faults]]"
-        )
+        raise invalid(f"{where}: it has no fault; faults are tables: [[faults]]")
     for key, cls in (("steady", Hypothesis), ("abort", AbortWhen)):
         document[key] = _build(cls, document.get(key, {}), f"{where}, [{key}]")
     document["fleet"] = _fleet(document.get("fleet", {}), f"{where}, [fleet]")
@@ -128,7 +123,7 @@ def _fleet(item: object, where: str) -> FleetShape:
 
 def _table(value: object, where: str) -> dict[str, Any]:
     if not isinstance(value, dict):
-        raise UsageError(Reason.CONFIG_INVALID, f"{where} must be a table")
+        raise invalid(f"{where} must be a table")
     return value
 
 

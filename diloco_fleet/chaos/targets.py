@@ -20,7 +20,7 @@ import re
 from collections.abc import Collection, Sequence
 from typing import Final
 
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import Reason, UsageError, invalid
 from diloco_fleet.run_files import SYNCHRONIZER, is_synchronizer
 
 LEARNER: Final = "learner"
@@ -64,7 +64,7 @@ def check_target(target: str, where: str) -> None:
         return
     near = difflib.get_close_matches(target, _KNOWN_TARGETS, n=1, cutoff=0.5)
     hint = f"did you mean {near[0]!r}?" if near else f"one of {', '.join(_KNOWN_TARGETS)}"
-    raise UsageError(Reason.CONFIG_INVALID, f"{where}: unknown target {target!r}; {hint}")
+    raise invalid(f"{where}: unknown target {target!r}; {hint}")
 
 
 def role_of(target: str) -> str:

@@ -11,7 +11,7 @@ from typing import Any, Final
 import click
 
 from decoupled_diloco.config.flags import text_option
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import conflict, invalid
 from decoupled_diloco.layout import MAX_SHARDS
 from decoupled_diloco.security.certificates import AUTHORITY_DAYS, AUTHORITY_NAME
 from decoupled_diloco.security.identity import Role, check_site
@@ -77,7 +77,7 @@ def command() -> None:
 def init_command(name: str, days: float, root: Path, keep: bool, overwrite: bool) -> None:
     """Create the certificate authority (CA)."""
     if not 0 < len(name) <= 64:
-        raise UsageError(Reason.CONFIG_INVALID, f"--name has {len(name)} characters; use 1 to 64")
+        raise invalid(f"--name has {len(name)} characters; use 1 to 64")
     is_new = _open(root, keep=keep, overwrite=overwrite).make_authority(name, days=days)
     done = "created" if is_new else "kept"
     click.echo(
@@ -227,10 +227,7 @@ def _relays(text: str) -> tuple[Principal, tuple[str, ...]]:
 def _counted(text: str, flag: str, noun: str, most: int, example: str) -> tuple[str, int]:
     name, _, number = text.rpartition("=")
     if not name or not number.isdecimal() or int(number) > most:
-        raise UsageError(
-            Reason.CONFIG_INVALID,
-            f"{flag} is {text!r}; give {noun}=N with N up to {most}, such as {example}",
-        )
+        raise invalid(f"{flag} is {text!r}; give {noun}=N with N up to {most}, such as {example}")
     return name, int(number)
 
 
@@ -268,6 +265,6 @@ def token_command(identities: tuple[str, ...], root: Path, keep: bool, overwrite
 
 def _open(root: Path, *, keep: bool, overwrite: bool) -> CertificateFolder:
     if keep and overwrite:
-        raise UsageError(Reason.CONFIG_CONFLICT, "give --keep or --overwrite, not both")
+        raise conflict("give --keep or --overwrite, not both")
     existing = Existing.KEEP if keep else Existing.OVERWRITE if overwrite else Existing.REFUSE
     return CertificateFolder(root, existing, datetime.now(UTC))

@@ -20,6 +20,7 @@ from decoupled_diloco.errors import (
     Reason,
     UsageError,
     conflict,
+    invalid,
 )
 from decoupled_diloco.files import storage_errors
 from diloco_fleet.admin import compose
@@ -143,10 +144,10 @@ def _check_options(flags: Mapping[str, Any]) -> None:
 def _load(names: tuple[str, ...], *, short: bool, has_out: bool) -> list[Scenario]:
     if _ALL in map(str.lower, names):
         if len(names) > 1:
-            raise UsageError(Reason.CONFIG_CONFLICT, "`all` runs every scenario; give it alone")
+            raise conflict("`all` runs every scenario; give it alone")
         names = tuple(SHIPPED)
     if has_out and len(names) > 1:
-        raise UsageError(Reason.CONFIG_CONFLICT, "--out takes the result of one scenario")
+        raise conflict("--out takes the result of one scenario")
     return [load_scenario(name, short=short) for name in names]
 
 
@@ -231,10 +232,9 @@ class _Experiments:
             refuse_impossible(injector, scenario)
             injector.check_machine()
         if not draw_schedule(scenario, self.seed):
-            raise UsageError(
-                Reason.CONFIG_INVALID,
+            raise invalid(
                 f"scenario {scenario.name}: seed {self.seed} schedules no fault within "
-                f"{scenario.duration_s:g} s; choose another --seed, or a shorter mtbf_s",
+                f"{scenario.duration_s:g} s; choose another --seed, or a shorter mtbf_s"
             )
 
     def _run_one(self, scenario: Scenario, folder: Path) -> str:
@@ -316,7 +316,7 @@ def _check_folder(folder: Path, *, is_new: bool) -> None:
         why = "has a result already"
     else:
         return
-    raise UsageError(Reason.CONFIG_CONFLICT, f"{folder} {why}; choose another --out", path=folder)
+    raise conflict(f"{folder} {why}; choose another --out", path=folder)
 
 
 def _exists(path: Path) -> bool:
@@ -328,9 +328,7 @@ def _exists(path: Path) -> bool:
     try:
         return presence.exists(path)
     except OSError as error:
-        raise UsageError(
-            Reason.CONFIG_INVALID, f"{path} cannot be accessed: {error.strerror}", path=path
-        ) from error
+        raise invalid(f"{path} cannot be accessed: {error.strerror}", path=path) from error
 
 
 def _echo(line: str) -> None:

@@ -12,7 +12,7 @@ from typing import Any, Final
 import click
 
 from decoupled_diloco.config.flags import ADDRESSES, SecondsRange
-from decoupled_diloco.errors import EXIT_OK, Reason, UsageError
+from decoupled_diloco.errors import EXIT_OK, Reason, UsageError, invalid
 from decoupled_diloco.security.identity import Role
 from decoupled_diloco.settings import RunSettings
 from diloco_fleet.admin.target import named_place, security_of, security_options
@@ -121,7 +121,7 @@ def _of_fleet(flags: dict[str, Any], probe_s: float) -> list[Finding]:
 
     place = named_place({"run": flags["run"]})
     if not isinstance(place, Path | str | None):
-        raise UsageError(Reason.CONFIG_INVALID, "give the host:port that your learner connects to")
+        raise invalid("give the host:port that your learner connects to")
     address = None if isinstance(place, Path) else place or flags["address"]
     run_dir = place if isinstance(place, Path) else flags["run_dir"]
     run_dir = run_dir or (Path() if address else _running_fleet())

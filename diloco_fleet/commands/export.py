@@ -11,7 +11,7 @@ import click
 
 from decoupled_diloco import presence
 from decoupled_diloco.config.flags import SecondsRange
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import invalid
 from decoupled_diloco.storage import objects
 from decoupled_diloco.values.urls import Url, path_or_url
 from diloco_fleet.admin.target import RUN_HELP, find_place, fleet_options, open_target
@@ -34,10 +34,7 @@ def _parse_size(text: str) -> int:
         power = " KMGT".index(match[2] or " ")
         num_bytes = int(float(match[1]) * (1024 if match[3] else 1000) ** power)
     if num_bytes < 1:
-        raise UsageError(
-            Reason.CONFIG_INVALID,
-            f"--max-shard-size is {text!r}; give a positive size, such as 500MB or 2GiB",
-        )
+        raise invalid(f"--max-shard-size is {text!r}; give a positive size, such as 500MB or 2GiB")
     return num_bytes
 
 

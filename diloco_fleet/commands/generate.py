@@ -7,7 +7,7 @@ import click
 
 from decoupled_diloco import presence
 from decoupled_diloco.config.flags import INTEGER
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import conflict
 from diloco_fleet.local.settings import stored_fleet
 from diloco_fleet.run_files import RUNS_FOLDER, RunFiles, find_run, folder_of
 
@@ -40,16 +40,15 @@ def command(
     RUN is the name of a run in runs/ or its folder, and by default the newest.
     """
     if sum(x is not None for x in (run, run_dir, model)) > 1:
-        raise UsageError(Reason.CONFIG_CONFLICT, "give only one of RUN, --run-dir and --model")
+        raise conflict("give only one of RUN, --run-dir and --model")
     run = run or run_dir
     if model is None:
         files = RunFiles(folder_of(run)) if run else find_run(RUNS_FOLDER, running=False)
         model = files.model
         if presence.is_file(files.config) and stored_fleet(files.config).command:
-            raise UsageError(
-                Reason.CONFIG_CONFLICT,
+            raise conflict(
                 f"{files.root} trained your own script's model, which only that script can run; "
-                "`diloco export` writes its weights",
+                "`diloco export` writes its weights"
             )
     from learner_client.train.generate import sample_text  # Torch takes seconds to import.
 

@@ -16,7 +16,7 @@ import click
 from decoupled_diloco import presence
 from decoupled_diloco.config.fields import parse_value, settings_of, toml_value
 from decoupled_diloco.config.spellings import TOKENS
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import invalid
 from decoupled_diloco.files import storage_errors, write_file
 from decoupled_diloco.settings import RunSettings
 
@@ -106,9 +106,8 @@ def command(
     budget = "" if total_tokens is None else _budget(total_tokens)
     name = re.sub(r"[^a-z0-9]+", "-", Path.cwd().name.lower()).strip("-") or "train"
     if (context and not image) or (image and not _IMAGE.fullmatch(image)):
-        raise UsageError(
-            Reason.CONFIG_INVALID,
-            "--image must name where the clusters pull from, such as registry.example.com/train:1",
+        raise invalid(
+            "--image must name where the clusters pull from, such as registry.example.com/train:1"
         )
     pushed = f"docker build --push --tag {image} . && diloco up"
     with storage_errors(Path.cwd(), "reading"):
@@ -187,9 +186,7 @@ def _budget(text: str) -> str:
     [setting] = (x for x in settings_of(RunSettings) if x.name == "total_tokens")
     count = int(str(parse_value(setting, text, "--total-tokens")))
     if not 0 < count <= setting.bounds[1]:
-        raise UsageError(
-            Reason.CONFIG_INVALID, f"--total-tokens is {text}; give a budget such as 20B"
-        )
+        raise invalid(f"--total-tokens is {text}; give a budget such as 20B")
     for unit, size in reversed(TOKENS.items()):
         if count % int(size) == 0:
             return f"{count // int(size)}{unit}"
@@ -199,10 +196,9 @@ def _budget(text: str) -> str:
 def _in_project(script: Path) -> str:
     """Returns the script's path from the working directory, which is all that the image holds."""
     if not script.resolve().is_relative_to(Path.cwd()):
-        raise UsageError(
-            Reason.CONFIG_INVALID,
+        raise invalid(
             f"{script.resolve()} is outside the working directory, so the image would lack it; "
-            "copy it here, or run this command in its folder",
+            "copy it here, or run this command in its folder"
         )
     return script.resolve().relative_to(Path.cwd()).as_posix()
 
@@ -219,10 +215,9 @@ def _installed_from() -> Path:
 def _path_to(clone: Path) -> Path:
     """Returns a relative path to a clone that is nearby, so that both can be moved together."""
     if not presence.is_file(clone / _COMPOSE_FILE):
-        raise UsageError(
-            Reason.CONFIG_INVALID,
+        raise invalid(
             f"{clone} is not a clone of this project, which has the Compose files and the chart; "
-            "clone the repository, and name its folder with --clone",
+            "clone the repository, and name its folder with --clone"
         )
     relative = Path(os.path.relpath(clone.resolve()))
     return relative if relative.parts.count("..") <= 1 else clone.resolve()

@@ -9,7 +9,7 @@ import click
 import grpc
 
 from decoupled_diloco.config.flags import ADDRESSES, text_option
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import Reason, conflict
 from decoupled_diloco.rpc.channel import ADMIN_DEADLINE_S
 from decoupled_diloco.security.authority import open_authority
 from decoupled_diloco.security.codes import DEFAULT_DAYS, code_id, new_code, parse_code
@@ -69,7 +69,7 @@ def command(
     if revoke is not None:
         if hub or relay or hosts or authority or run_id:
             why = "--revoke needs a running hub, and takes only the options that find it"
-            raise UsageError(Reason.CONFIG_CONFLICT, why)
+            raise conflict(why)
         _revoke(code_id(revoke), fleet)
         return
     addresses = read_addresses(hub) if hub else ()
@@ -79,7 +79,7 @@ def command(
         code = new_code(signer, run_id, addresses, now=now, days=days, relay=relay, hosts=hosts)
     elif authority or run_id:
         why = "without a hub to ask, give all of --authority, --hub and --run-id"
-        raise UsageError(Reason.CONFIG_CONFLICT, why)
+        raise conflict(why)
     else:
         request = pb.InviteRequest(days=days, addresses=addresses, relay=relay, hosts=hosts)
         answer = _ask(fleet, lambda stub: stub.Invite(request, timeout=ADMIN_DEADLINE_S))

@@ -21,7 +21,7 @@ from typing import Any, Final, NoReturn
 import click
 
 from decoupled_diloco.config.loading import ENV_PREFIX, click_options, load_settings, variables_for
-from decoupled_diloco.errors import EXIT_OK, EXIT_RETRY, EXIT_TERMINATED, Reason, UsageError
+from decoupled_diloco.errors import EXIT_OK, EXIT_RETRY, EXIT_TERMINATED, conflict, invalid
 from decoupled_diloco.files import make_private_folder, storage_errors
 from decoupled_diloco.processes import describe_exit
 from decoupled_diloco.security.codes import read_code
@@ -100,10 +100,9 @@ def _place(settings: LearnerSettings, *, is_island: bool) -> dict[str, Any]:
     """Creates the folder, and returns the settings that give this machine its place in it."""
     folder = settings.run_dir.absolute()
     if is_island and not settings.learner_id:
-        raise UsageError(
-            Reason.CONFIG_INVALID,
+        raise invalid(
             "the command spans several nodes, which are one learner; give all of them the same "
-            "--learner-id, such as --learner-id east",
+            "--learner-id, such as --learner-id east"
         )
     with storage_errors(folder, "creating"):
         make_private_folder(folder)
@@ -139,10 +138,9 @@ class _Restarts:
             lasted_s = time.monotonic() - began
             progress = attempt.progress()
             if code == EXIT_OK and not (progress.joined or self._is_island):
-                raise UsageError(
-                    Reason.CONFIG_CONFLICT,
+                raise conflict(
                     "the command ended without joining the run; it must enter a Learner or Island, "
-                    "use a callback, or run the trainer that --integration names",
+                    "use a callback, or run the trainer that --integration names"
                 )
             num_short_runs = num_short_runs + 1 if lasted_s < STABLE_S else 0
             delay_s = _POLICY.delay_s(code, num_short_runs)

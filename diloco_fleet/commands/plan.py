@@ -20,17 +20,14 @@ from decoupled_diloco.config.fields import settings_of, with_unit
 from decoupled_diloco.config.flags import GroupedCommand
 from decoupled_diloco.config.loading import click_options, load_settings
 from decoupled_diloco.config.spellings import TIME, TOKENS
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import conflict
 from decoupled_diloco.files import write_atomically
 from decoupled_diloco.layout import MAX_SHARDS
 from decoupled_diloco.recipe_choice import given_in
 from decoupled_diloco.recipes import CLASSIC
 from decoupled_diloco.settings import RunSettings
 from diloco_fleet.local.plan import run_flags
-from diloco_fleet.planning.chart_values import (
-    MARGIN,
-    chart_values,
-)
+from diloco_fleet.planning.chart_values import MARGIN, chart_values
 from diloco_fleet.planning.model import CODEC_BITS, COUNT, RATE, FleetModel
 from diloco_fleet.planning.options import fleet_options, load_fleet
 from diloco_fleet.planning.planner import (
@@ -42,13 +39,7 @@ from diloco_fleet.planning.planner import (
     explain_choice,
     learner_settings,
 )
-from diloco_fleet.planning.ranks import (
-    ALONE,
-    EXCHANGE,
-    STATE_COPY_BYTES,
-    Hosts,
-    RankLoad,
-)
+from diloco_fleet.planning.ranks import ALONE, EXCHANGE, STATE_COPY_BYTES, Hosts, RankLoad
 from diloco_fleet.planning.site_shards import SiteShards, SiteSizing
 from diloco_fleet.planning.sizing import Hub, MatrixLoad, Sizing
 from diloco_fleet.report.plots import new_figure, save_figure
@@ -165,9 +156,7 @@ def command(
             status.update(f"simulating M = {option.num_learners}")
             options.append(option)
     if not options:
-        raise UsageError(
-            Reason.CONFIG_CONFLICT, "no M is as large as -K and --stragglers need; give a larger -M"
-        )
+        raise conflict("no M is as large as -K and --stragglers need; give a larger -M")
     plan = Plan(survey, options)
     assumed = _assumptions(model, run, hub, hosts)
     if as_json:
@@ -321,7 +310,7 @@ def _check_values_file(path: Path, model: FleetModel, flags: Mapping[str, object
         why = "the chart always runs a standby; remove --no-standby or --values"
     else:
         return
-    raise UsageError(Reason.CONFIG_CONFLICT, why)
+    raise conflict(why)
 
 
 def _write_values(path: Path, plan: Plan, assumed: str) -> None:
@@ -331,7 +320,7 @@ def _write_values(path: Path, plan: Plan, assumed: str) -> None:
         if sizing.shortages():
             needed = max(sizing.shards_needed.values())
             why = f"the hub needs {needed} shards; give more --shards, larger ones, or a higher -H"
-        raise UsageError(Reason.CONFIG_CONFLICT, f"no values were written, because {why}")
+        raise conflict(f"no values were written, because {why}")
     assumed = textwrap.fill(assumed, 98, break_on_hyphens=False)
     text = textwrap.indent(f"{_VALUES_NOTE}\n{assumed}\n", "# ")
     text += yaml.safe_dump(chart_values(plan), sort_keys=False, default_flow_style=None, width=100)

@@ -8,7 +8,7 @@ from uuid import uuid4
 import click
 
 from decoupled_diloco.config.flags import SecondsRange
-from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.errors import DilocoError, Reason, conflict, invalid
 from decoupled_diloco.v1 import admin_pb2
 from diloco_fleet.admin.operator_client import CommandWait, OperatorClient
 from diloco_fleet.admin.status import LEADING
@@ -43,10 +43,9 @@ def command(lost_hub: bool, yes: bool, timeout_s: float, **fleet: object) -> Non
     standby has no complete round.
     """
     if not lost_hub:
-        raise UsageError(
-            Reason.CONFIG_INVALID,
+        raise invalid(
             "an in-sync standby takes over by itself when the leader fails; if the leader and "
-            "Redis are both down or permanently unreachable, run `diloco promote --lost-hub`",
+            "Redis are both down or permanently unreachable, run `diloco promote --lost-hub`"
         )
     with open_target(fleet) as target:
         standby = _standby_of(target)
@@ -97,11 +96,9 @@ def _confirm() -> None:
         UsageError: CONFIG_CONFLICT without a terminal, CONFIG_INVALID if the answer is no.
     """
     if not sys.stdin.isatty():
-        raise UsageError(
-            Reason.CONFIG_CONFLICT, "cannot ask for confirmation without a terminal; give --yes"
-        )
+        raise conflict("cannot ask for confirmation without a terminal; give --yes")
     if not click.confirm("Is the leader gone, and should this synchronizer lead?"):
-        raise UsageError(Reason.CONFIG_INVALID, "promotion cancelled; nothing was changed")
+        raise invalid("promotion cancelled; nothing was changed")
 
 
 def _standby_of(target: Target) -> str:
@@ -124,7 +121,5 @@ def _standby_of(target: Target) -> str:
     steps = [(x.address, x.status.global_step) for x in seen if x.status is not None]
     if len(steps) > 1:
         names = ", ".join(f"{name} (global step {step})" for name, step in steps)
-        raise UsageError(
-            Reason.CONFIG_CONFLICT, f"several standbys answer: {names}; choose one with --address"
-        )
+        raise conflict(f"several standbys answer: {names}; choose one with --address")
     return steps[0][0]

@@ -5,7 +5,7 @@ from uuid import uuid4
 
 import click
 
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import invalid
 from decoupled_diloco.v1 import admin_pb2
 from diloco_fleet.admin.operator_client import open_operator
 from diloco_fleet.admin.target import RUN_HELP, fleet_flags
@@ -46,15 +46,11 @@ def describe(status: admin_pb2.GetStatusResponse) -> str:
 
 def _wanted(what: tuple[str, ...]) -> int:
     if what[0].lower() != "set" or len(what) != 2 or not what[1].isdecimal():
-        raise UsageError(
-            Reason.CONFIG_INVALID,
+        raise invalid(
             f"{' '.join(what)!r} is not understood; `diloco quorum` shows the quorum, `diloco "
-            "quorum set 3` sets it",
+            "quorum set 3` sets it"
         )
     quorum = int(what[1]) if len(what[1]) <= _MAX_DIGITS else _TOO_MANY
     if not 1 <= quorum < _TOO_MANY:
-        raise UsageError(
-            Reason.CONFIG_INVALID,
-            f"quorum is {what[1][:20]}; it must be at least 1 and below {_TOO_MANY}",
-        )
+        raise invalid(f"quorum is {what[1][:20]}; it must be at least 1 and below {_TOO_MANY}")
     return quorum

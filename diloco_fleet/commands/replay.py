@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 import click
 
 from decoupled_diloco.config.flags import INTEGER
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import conflict
 from decoupled_diloco.v1.tape_pb2 import TapeRound
 from diloco_fleet.commands.tape import open_tape, tape_argument, warn_of_open_end
 from diloco_fleet.replay.decisions import replay_decisions
@@ -63,7 +63,7 @@ def command(
     chosen = {name: value for name, value in flags.items() if value is not None}
     if decisions:
         if processes or until or data or chosen:
-            raise UsageError(Reason.CONFIG_CONFLICT, "--decisions trains nothing; give it alone")
+            raise conflict("--decisions trains nothing; give it alone")
         _decide(tape)
         return
     script = script_of(tape, until)

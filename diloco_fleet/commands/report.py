@@ -7,16 +7,11 @@ from typing import Final
 
 import click
 
-from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.errors import DilocoError, Reason, conflict
 from decoupled_diloco.text import printable
 from decoupled_diloco.values.curves import Curves
 from diloco_fleet.admin.status import StatusClient
-from diloco_fleet.admin.target import (
-    RUN_HELP,
-    arguments_for,
-    find_place,
-    fleet_options,
-)
+from diloco_fleet.admin.target import RUN_HELP, arguments_for, find_place, fleet_options
 from diloco_fleet.report.text import summary_lines
 from diloco_fleet.report.trackers import send_curves
 from diloco_fleet.report.writing import report_on, report_path
@@ -42,7 +37,7 @@ def command(tracker: tuple[str, ...], watch: bool, **flags: object) -> None:
     directory as diloco-report.md, diloco-report.json, curves.png and curve_points.json.
     """
     if watch and not tracker:
-        raise UsageError(Reason.CONFIG_CONFLICT, "--watch needs --tracker; or use `diloco status`")
+        raise conflict("--watch needs --tracker; or use `diloco status`")
     place = find_place(flags, may_be_stopped=True)
     with open_run(place, flags) as source:
         run = read_evidence(source)

@@ -5,7 +5,7 @@ from uuid import uuid4
 import click
 
 from decoupled_diloco.config.flags import SecondsRange
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import invalid
 from decoupled_diloco.v1.admin_pb2 import RollBackFragmentRequest
 from diloco_fleet.admin.operator_client import CommandWait, open_operator
 from diloco_fleet.admin.target import RUN_HELP, fleet_options
@@ -26,7 +26,7 @@ def command(fragment: int, reason: str, timeout_s: float | None, **fleet: object
     and resets the outer momentum. Learners lose their training on that fragment since then.
     """
     if not reason.strip():
-        raise UsageError(Reason.CONFIG_INVALID, "--reason is empty; give one for the round record")
+        raise invalid("--reason is empty; give one for the round record")
     request = RollBackFragmentRequest(request_id=uuid4().hex, fragment=fragment, reason=reason)
     first = f"waiting for the next round of fragment {fragment}"
     missing = f"no round of fragment {fragment} was published"

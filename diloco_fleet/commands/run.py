@@ -17,7 +17,7 @@ from decoupled_diloco import presence
 from decoupled_diloco.config.fields import Group, settings_of
 from decoupled_diloco.config.flags import INTEGER, GroupedCommand, GroupedOption
 from decoupled_diloco.config.loading import click_options
-from decoupled_diloco.errors import EXIT_OK, DilocoError, Reason, UsageError
+from decoupled_diloco.errors import EXIT_OK, DilocoError, Reason, conflict, invalid
 from decoupled_diloco.files import make_private_folder, storage_errors
 from decoupled_diloco.recipe_choice import describe_defaults
 from decoupled_diloco.recipes import recipe_of_branch
@@ -208,14 +208,10 @@ def command(
         source = folder_of(source)
     if source is not None:
         if resume:
-            raise UsageError(
-                Reason.CONFIG_CONFLICT, "--branch-from begins a new run; resume a branch without it"
-            )
+            raise conflict("--branch-from begins a new run; resume a branch without it")
         snapshot = snapshot or "latest"
     if skip_data is not None and snapshot is None:
-        raise UsageError(
-            Reason.CONFIG_CONFLICT, "--skip-data applies to a restore; also give --snapshot"
-        )
+        raise conflict("--skip-data applies to a restore; also give --snapshot")
     with ExitStack() as stack:  # A new run directory is removed if its preparation fails.
         if resume:
             files, given = _resume(config, run_dir, flags)
@@ -288,9 +284,7 @@ def _resume(
     """Finds the run directory and loads its settings; those that are given override them."""
     name = flags.pop("run_id")
     if run_dir is None and name is None:
-        raise UsageError(
-            Reason.CONFIG_INVALID, "--resume needs --name or --run-dir to find the run"
-        )
+        raise invalid("--resume needs --name or --run-dir to find the run")
     refuse_on_resume(flags)
     root = run_dir or (Path(str(name)) if os.sep in str(name) else RUNS_FOLDER / str(name))
     if is_running(RunFiles(root)):
@@ -308,10 +302,9 @@ def _keep_command(files: RunFiles, flags: dict[str, object]) -> None:
         flags["command"] = typed or stored.command
         flags["directory"] = directory_on_resume(typed, stored) if typed else stored.directory
     elif typed:
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
+        raise conflict(
             f"{files.root} is a run of the shipped trainer; continue it without a command, or "
-            "begin a new run",
+            "begin a new run"
         )
 
 

@@ -15,7 +15,7 @@ from rich.console import Console
 from decoupled_diloco import presence
 from decoupled_diloco.config.fields import with_unit
 from decoupled_diloco.config.spellings import TIME
-from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.errors import DilocoError, Reason, invalid
 from decoupled_diloco.settings import RunSettings
 from diloco_fleet.planning.baselines import BASELINES
 from diloco_fleet.planning.model import COUNT, RATE, FleetModel
@@ -98,7 +98,7 @@ def _check_target(path: Path) -> None:
         why = "that would overwrite the tape of a real run; give another file"
     else:
         return
-    raise UsageError(Reason.CONFIG_INVALID, f"--tape {path}: {why}")
+    raise invalid(f"--tape {path}: {why}")
 
 
 def _is_recorded(path: Path) -> bool:

@@ -7,7 +7,7 @@ import click
 
 from decoupled_diloco import presence
 from decoupled_diloco.config.flags import SecondsRange
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import conflict, invalid
 from decoupled_diloco.storage.snapshots import SnapshotName
 from decoupled_diloco.values.urls import Url, path_or_url
 from diloco_fleet.admin.operator_client import describe_snapshot, open_operator, wait_for_snapshot
@@ -45,10 +45,9 @@ def command(what: tuple[str, ...], wait: bool, timeout_s: float | None, **fleet:
         case () | (_,) if what != ("delete",):
             click.echo(_take({**fleet, "run": next(iter(what), None)}, timeout_s, wait=wait))
         case _:
-            raise UsageError(
-                Reason.CONFIG_INVALID,
+            raise invalid(
                 f"{' '.join(what)!r} is not understood; `diloco snapshot` takes one, `diloco "
-                "snapshot list` shows them, and `diloco snapshot delete NAME` removes one",
+                "snapshot list` shows them, and `diloco snapshot delete NAME` removes one"
             )
 
 
@@ -68,9 +67,8 @@ def _find_snapshots(where: list[str], fleet: dict[str, object]) -> Path | Url:
         return snapshots_in(folder_of(location) if isinstance(location, Path) else location)
     place = named_place(fleet) or find_run(RUNS_FOLDER, running=False).root
     if not isinstance(place, Path):
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
-            "this reads files: give the run's name or folder, or the snapshots' PATH or URL",
+        raise conflict(
+            "this reads files: give the run's name or folder, or the snapshots' PATH or URL"
         )
     files = RunFiles(place)
     return snapshots_in(place) if presence.exists(files.config) else files.snapshots

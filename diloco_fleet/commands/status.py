@@ -12,7 +12,7 @@ from pathlib import Path
 import click
 from rich.console import Console
 
-from decoupled_diloco.errors import EXIT_OK, DilocoError, Reason, UsageError
+from decoupled_diloco.errors import EXIT_OK, DilocoError, Reason, conflict
 from decoupled_diloco.rpc.plain import to_plain
 from decoupled_diloco.text import printable
 from diloco_fleet.admin.status import Seen, Snapshot, StatusPoller, newest
@@ -51,7 +51,7 @@ def command(as_json: bool, watch: bool, **flags: object) -> int:
     or the Compose project of this folder. The exit code is 75 unless a synchronizer answers.
     """
     if watch and as_json:
-        raise UsageError(Reason.CONFIG_CONFLICT, "give --watch or --json, not both")
+        raise conflict("give --watch or --json, not both")
     place = find_place(flags, may_be_stopped=True)
     try:
         return _show(place, flags, as_json=as_json, watch=watch)

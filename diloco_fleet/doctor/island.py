@@ -18,7 +18,7 @@ import torch
 import torch.distributed as dist
 from torch.distributed import TCPStore  # type: ignore[attr-defined]
 
-from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.errors import DilocoError, Reason, UsageError, conflict
 from decoupled_diloco.rpc.channel import Address, is_loopback
 from diloco_fleet.doctor import rank
 from diloco_fleet.doctor.findings import Finding, IslandCheck, failed, skipped
@@ -178,10 +178,9 @@ def check_group(meeting: Meeting, device: str) -> Iterator[Finding]:
     own = socket.gethostname(), num_ranks, f"one of {nodes.count} on {device}"
     hosts, counts, kinds = zip(*meeting.share("nodes", own), strict=True)
     if len(set(kinds)) > 1:
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
+        raise conflict(
             f"{', '.join(f'node {i} is {x}' for i, x in enumerate(kinds))}; give all the same "
-            "PET_NNODES and --device, and check nvidia-smi",
+            "PET_NNODES and --device, and check nvidia-smi"
         )
     first = sum(counts[: nodes.index])
     total = sum(counts)

@@ -11,7 +11,7 @@ from typing import Final, cast
 import torch
 from torch import nn
 
-from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.errors import DilocoError, Reason, invalid
 from decoupled_diloco.layout import Layout, first_difference, layout_in
 from decoupled_diloco.rpc.wire import tensors_from
 from decoupled_diloco.settings import RunSettings
@@ -110,8 +110,7 @@ def _imported(name: str) -> Factory:
         with torch.device("cpu"):  # not the meta device, which is only for the model
             return cast("Factory", pkgutil.resolve_name(name))
     except (Exception, SystemExit) as error:  # a script that parses the doctor's arguments exits
-        raise UsageError(
-            Reason.CONFIG_INVALID,
+        raise invalid(
             f"importing {name} raises {error!r}; give --model MODULE:FUNCTION, and keep what the "
-            'module runs as a script under `if __name__ == "__main__":`',
+            'module runs as a script under `if __name__ == "__main__":`'
         ) from error

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final
 
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import UsageError, invalid
 from decoupled_diloco.rpc.channel import Address, parse_address
 
 _TORCHRUN_PORT: Final = 29500
@@ -80,4 +80,4 @@ def _number(environ: Mapping[str, str], *names: str, least: int = 0) -> int | No
 
 
 def _invalid(what: str) -> UsageError:
-    return UsageError(Reason.CONFIG_INVALID, f"{what}; {_REMEDY}")
+    return invalid(f"{what}; {_REMEDY}")

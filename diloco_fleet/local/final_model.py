@@ -12,12 +12,7 @@ from pathlib import Path
 from decoupled_diloco import presence
 from decoupled_diloco.telemetry.records import Round
 from diloco_fleet.run_files import RunFiles
-from learner_client.services.saved_model import (
-    EXPORT_ADVICE,
-    RECORD_SUFFIX,
-    Finality,
-    SavedModel,
-)
+from learner_client.services.saved_model import EXPORT_ADVICE, RECORD_SUFFIX, Finality, SavedModel
 
 
 def name_final_model(files: RunFiles, last: Round) -> list[str]:

@@ -14,7 +14,7 @@ from typing import Final
 from decoupled_diloco import presence
 from decoupled_diloco.config.fields import settings_of
 from decoupled_diloco.config.loading import ENV_PREFIX
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import Reason, UsageError, conflict, invalid
 from decoupled_diloco.fault_points import VARIABLE as FAULTS
 from decoupled_diloco.fault_points import for_process
 from decoupled_diloco.settings import RunSettings
@@ -362,8 +362,7 @@ def make_plan(
     """
     _check_size(resolved.run.value.num_learners)
     if not resolved.fleet.value.standby and presence.exists(second := files.store_of(1)):
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
+        raise conflict(
             f"standby is off, but this run had one whose store {second.name} may hold the newest "
             "rounds; resume it with --standby",
             path=second,
@@ -373,10 +372,9 @@ def make_plan(
 
 def _check_size(num_learners: int) -> None:
     if num_learners > MAX_LOCAL_LEARNERS:
-        raise UsageError(
-            Reason.CONFIG_INVALID,
+        raise invalid(
             f"num_learners is {num_learners}; one machine runs at most {MAX_LOCAL_LEARNERS} "
-            "learners as processes: lower --learners, or start learners on more machines",
+            "learners as processes: lower --learners, or start learners on more machines"
         )
 
 

@@ -15,7 +15,7 @@ from rich.filesize import decimal
 from decoupled_diloco import presence
 from decoupled_diloco.config.fields import toml_value
 from decoupled_diloco.config.loading import as_written, click_options
-from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.errors import DilocoError, Reason, UsageError, conflict
 from decoupled_diloco.files import make_private_folder, storage_errors, write_file
 from decoupled_diloco.text import printable, without_credentials
 from diloco_fleet.local.settings import FleetSettings, Resolved, begun_in, read_values, stored_fleet
@@ -47,10 +47,9 @@ def refuse_on_resume(flags: Mapping[str, object]) -> None:
     """Raises UsageError (CONFIG_CONFLICT) for a flag that a resumed run would have to ignore."""
     for name in CORPUS_FLAGS:
         if flags[name] not in (None, ()):
-            raise UsageError(
-                Reason.CONFIG_CONFLICT,
+            raise conflict(
                 f"{as_written(name, 'flag', '')} cannot be given with --resume: a run keeps its "
-                "corpus and its model; begin a new run",
+                "corpus and its model; begin a new run"
             )
 
 
@@ -65,8 +64,7 @@ def new_run(root: Path) -> Iterator[RunFiles]:
     with storage_errors(root, "creating"):
         occupied = any(root.iterdir()) if presence.is_dir(root) else presence.exists(root)
         if occupied:
-            raise UsageError(
-                Reason.CONFIG_CONFLICT,
+            raise conflict(
                 f"run directory {root} already exists; choose another --name, or --resume it",
                 path=root,
             )
@@ -164,9 +162,7 @@ def _as_prepared(resolved: Resolved, stored: Path, info: CorpusInfo) -> Resolved
         kept = without_credentials(kept)
         if (origin := loaded.origins[name]) == "flag":
             flag = as_written(name, origin, section)
-            raise UsageError(
-                Reason.CONFIG_CONFLICT, f"{flag} differs, but {kept}; use a new --run-dir"
-            )
+            raise conflict(f"{flag} differs, but {kept}; use a new --run-dir")
         if origin != "default":
             resolved = resolved.with_notes(f"warning: {name} is ignored: {kept}")
         resolved = resolved.with_values(section, "file", **{name: value})

@@ -19,8 +19,7 @@ from decoupled_diloco.errors import (
     EXIT_TOLD_TO_LEAVE,
     PERMANENT_EXIT_CODES,
     DilocoError,
-    Reason,
-    UsageError,
+    invalid,
 )
 from decoupled_diloco.files import storage_errors
 from decoupled_diloco.processes import describe_exit
@@ -188,9 +187,7 @@ class Process:
             else:
                 self.pid = self._spawn(launch_command(list(self.spec.command)), log.fileno())
         except OSError as error:
-            raise UsageError(
-                Reason.CONFIG_INVALID, f"{self.name} cannot be started: {error}"
-            ) from error
+            raise invalid(f"{self.name} cannot be started: {error}") from error
         finally:
             log.close()
         self._started = now

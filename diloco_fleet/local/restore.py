@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from decoupled_diloco import presence
-from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.errors import DilocoError, Reason, UsageError, conflict
 from decoupled_diloco.recipes import recipe_of_branch
 from decoupled_diloco.storage import locations
 from decoupled_diloco.storage.run_identity import new_uid, uid_at
@@ -88,16 +88,14 @@ def branch_from(
     fleet = resolved.fleet.value
     name = parent_snapshot(source, choice).name
     if 0 < run.total_global_steps <= name.global_step:
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
+        raise conflict(
             f"the branch would begin at global step {name.global_step} and end at "
-            f"{run.total_global_steps}; give a higher --global-steps, which counts the parent's",
+            f"{run.total_global_steps}; give a higher --global-steps, which counts the parent's"
         )
     if run.total_tokens and run.total_tokens <= (num_tokens := tokens_at(source / str(name), name)):
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
+        raise conflict(
             f"the branch would begin after {num_tokens:,} tokens and end at {run.total_tokens:,}; "
-            "give a higher --total-tokens, which counts the parent's",
+            "give a higher --total-tokens, which counts the parent's"
         )
     stores = [x for x in files.stores if presence.exists(x)]
     own = fleet.snapshots or files.snapshots
@@ -155,10 +153,9 @@ def source_of_new_run(resolved: Resolved) -> tuple[Resolved, Path | Url | None]:
     from synchronizer_server.store.snapshots import complete_snapshots
 
     if (snapshots := resolved.fleet.value.snapshots) is None:
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
+        raise conflict(
             "--snapshot requires --resume or --branch-from; if the run directory is lost, give the "
-            "run's --name and --snapshots instead",
+            "run's --name and --snapshots instead"
         )
     found = complete_snapshots(snapshots)
     if not found or found[-1].run_id == resolved.run.value.run_id:

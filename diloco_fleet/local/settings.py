@@ -34,7 +34,7 @@ from decoupled_diloco.config.loading import (
     read_section,
     variable_of,
 )
-from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.errors import DilocoError, conflict, invalid
 from decoupled_diloco.fault_points import VARIABLE as FAULTS
 from decoupled_diloco.layout import MAX_SHARDS
 from decoupled_diloco.recipe_choice import (
@@ -233,15 +233,13 @@ class FleetSettings(LauncherSettings):
                 index = -1
                 factor = math.nan
             if index < 0 or not 0.0 < factor <= 1.0:
-                raise UsageError(
-                    Reason.CONFIG_INVALID,
+                raise invalid(
                     f"slow_learner is {text!r}; give INDEX:FACTOR with a factor above 0 and at "
-                    "most 1, as in 2:0.5 for half speed",
+                    "most 1, as in 2:0.5 for half speed"
                 )
             if num_learners is not None and index >= num_learners:
-                raise UsageError(
-                    Reason.CONFIG_INVALID,
-                    f"slow_learner is {text!r} but the learners are 0 to {num_learners - 1}",
+                raise invalid(
+                    f"slow_learner is {text!r} but the learners are 0 to {num_learners - 1}"
                 )
             factors[index] = factor
         return factors
@@ -345,10 +343,9 @@ class Resolved:
             )
             # The file of a resumed run holds the length that was derived before.
             if origin != "file":
-                raise UsageError(
-                    Reason.CONFIG_CONFLICT,
+                raise conflict(
                     f"{differs}; leave it out, or set DILOCO_COMMAND if the learners run your own "
-                    "script",
+                    "script"
                 )
             resolved = resolved.with_notes(f"warning: {differs}, so the run uses that length")
         return resolved.with_values("run", data_length=num_windows)
@@ -453,9 +450,8 @@ def resolve(
 
     run = load_over_stored(load_run, in_store)
     if run.value.trainer_json:
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
-            "trainer_json cannot be given here; put the trainer's settings into section [trainer]",
+        raise conflict(
+            "trainer_json cannot be given here; put the trainer's settings into section [trainer]"
         )
     trainer, notes = _load_trainer(run.value, sources)
     _check_together(fleet, run.value)
@@ -472,15 +468,13 @@ def resolve(
 def _check_together(fleet: Loaded[FleetSettings], run: RunSettings) -> None:
     fleet.value.slow_factors(run.num_learners)
     if run.epochs and not fleet.value.command:
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
-            "epochs needs a command; give the shipped trainer total_tokens or total_global_steps",
+        raise conflict(
+            "epochs needs a command; give the shipped trainer total_tokens or total_global_steps"
         )
     if fleet.value.sites > run.num_learners:
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
+        raise conflict(
             f"{as_written('sites', fleet.origins['sites'], 'fleet')} is {fleet.value.sites}, but "
-            f"there are only {run.num_learners} learners; give fewer sites or more learners",
+            f"there are only {run.num_learners} learners; give fewer sites or more learners"
         )
 
     # Imported last, so that other errors are reported without waiting for torch.
@@ -532,11 +526,10 @@ def resolve_resumed(
     begun = begun_in(RunFiles(stored.parent))
     resolved = resolve(flags, environ, file, default_run_id=run_id, stored=stored, begun=begun)
     if resolved.run.value.run_id != run_id:
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
+        raise conflict(
             f"{as_written('run_id', resolved.run.origins['run_id'], 'run')} is "
             f"{resolved.run.value.run_id!r}, but {stored.parent} holds run {run_id!r}; leave the "
-            "id out",
+            "id out"
         )
     return resolved
 
@@ -570,10 +563,9 @@ def _load_fleet(sources: _Sources) -> Loaded[FleetSettings]:
         paths["directory"] = fleet.value.directory or Path()
     for name in COMMAND_ONLY:
         if getattr(fleet.value, name) and not fleet.value.command:
-            raise UsageError(
-                Reason.CONFIG_CONFLICT,
+            raise conflict(
                 f"{as_written(name, fleet.origins[name], 'fleet')} needs a command, as in: "
-                "diloco run -- python train.py",
+                "diloco run -- python train.py"
             )
     absolute: dict[str, Any] = {k: x.absolute() for k, x in paths.items() if isinstance(x, Path)}
     return replace(fleet, value=replace(fleet.value, **absolute))
@@ -598,10 +590,9 @@ def _refuse_trainer_settings(fleet: Loaded[FleetSettings], sources: _Sources) ->
         if origin in {"flag", "env"} or getattr(fleet.value, name) != getattr(defaults, name):
             given.append(as_written(name, origin, "fleet"))
     if given:
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
+        raise conflict(
             f"{', '.join(given)}: only for the shipped trainer, which a command replaces; the "
-            "command's own arguments go after --",
+            "command's own arguments go after --"
         )
 
 
@@ -638,12 +629,11 @@ def _load_trainer(
         used = [name for name in of_model if trainer.origins[name] == "default"]
         notes += [f"trainer.{x} = {toml_value(of_model[x])}  (for this model)" for x in used]
     if trainer.value.num_shards != run.num_learners:
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
+        raise conflict(
             f"num_shards is {trainer.value.num_shards} but {run.num_learners} learners are "
             "planned, and each has a data shard of its own; leave num_shards out of a new run, "
             "and resume a run with its own num_learners. A run with fixed data shards cannot "
-            "change that number. The synchronizer's shards are set with --shards",
+            "change that number. The synchronizer's shards are set with --shards"
         )
     return trainer, tuple(notes)
 

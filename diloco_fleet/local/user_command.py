@@ -13,7 +13,7 @@ from typing import Final
 from decoupled_diloco import presence
 from decoupled_diloco.config.loading import ENV_PREFIX, variable_of
 from decoupled_diloco.config.names import NAMES
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import Reason, UsageError, invalid
 from decoupled_diloco.rpc.channel import parse_address
 from decoupled_diloco.security.authority import TLS_FILES
 from diloco_fleet.local.settings import FleetSettings, foreign_variables
@@ -71,10 +71,9 @@ def check_command(fleet: FleetSettings, environ: Mapping[str, str]) -> None:
     program = fleet.command[0]
     directory = fleet.directory or Path()
     if not presence.is_dir(directory):
-        raise UsageError(
-            Reason.CONFIG_INVALID,
+        raise invalid(
             f"the command's working directory {directory} does not exist; repeat the command "
-            f"from where it should run: -- {shlex.join(fleet.command)}",
+            f"from where it should run: -- {shlex.join(fleet.command)}"
         )
 
     def is_found(name: str) -> bool:
@@ -82,10 +81,9 @@ def check_command(fleet: FleetSettings, environ: Mapping[str, str]) -> None:
         return bool(shutil.which(path, path=environ.get("PATH", os.defpath)))
 
     if (evaluates := split_command(fleet.evaluate_command)) and not is_found(evaluates[0]):
-        raise UsageError(
-            Reason.CONFIG_INVALID,
+        raise invalid(
             f"evaluate_command {evaluates[0]!r} is not found or not executable; name a program "
-            'that is on PATH, as in: --evaluate-command "python evaluate.py"',
+            'that is on PATH, as in: --evaluate-command "python evaluate.py"'
         )
     if is_found(program):
         return
@@ -95,9 +93,7 @@ def check_command(fleet: FleetSettings, environ: Mapping[str, str]) -> None:
         remedy = f"name the interpreter: -- python {shlex.join(fleet.command)}"
     else:
         remedy = "activate the environment that has it, or give its full path"
-    raise UsageError(
-        Reason.CONFIG_INVALID, f"the command {program!r} is not found or not executable; {remedy}"
-    )
+    raise invalid(f"the command {program!r} is not found or not executable; {remedy}")
 
 
 def num_ranks(command: Sequence[str]) -> int | None:

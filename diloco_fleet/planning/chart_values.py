@@ -4,7 +4,7 @@ import math
 from collections.abc import Mapping
 from typing import Any, Final
 
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import conflict
 from decoupled_diloco.settings import RunSettings
 from diloco_fleet.planning.model import MOST_OF_LINK, FleetModel
 from diloco_fleet.planning.planner import Plan, chosen_settings, learner_settings
@@ -92,10 +92,9 @@ def _learners(model: FleetModel, rank: RankLoad, gpus_per_node: int) -> Values:
     gpus = min(gpus_per_node, rank.num_ranks)
     pods, rest = divmod(rank.num_ranks, gpus)
     if rest:
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
+        raise conflict(
             f"a learner's {rank.num_ranks} ranks do not fill whole nodes of {gpus} GPUs; change "
-            "--chips, -M or --gpus-per-node",
+            "--chips, -M or --gpus-per-node"
         )
     checkpoint_bytes = _CHECKPOINT_BYTES * model.params
     upload_s = checkpoint_bytes / rank.num_ranks / _UPLOAD_BYTES_PER_S

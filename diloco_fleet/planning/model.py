@@ -7,7 +7,7 @@ from typing import Final
 from decoupled_diloco.codecs import codec_names, get_codec
 from decoupled_diloco.config.fields import check_limits, quantity, setting
 from decoupled_diloco.config.spellings import DAY_S, TIME
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import invalid
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.versions import SLAB
 
@@ -147,10 +147,7 @@ class FleetModel:
         """
         if codec not in CODEC_BITS:
             widest_first = sorted(CODEC_BITS, key=CODEC_BITS.__getitem__, reverse=True)
-            raise UsageError(
-                Reason.CONFIG_INVALID,
-                f"codec {codec!r} cannot be simulated; one of {', '.join(widest_first)}",
-            )
+            raise invalid(f"codec {codec!r} cannot be simulated; one of {', '.join(widest_first)}")
         return self.params * CODEC_BITS[codec] / num_fragments
 
     def fragment_s(self, run: RunSettings) -> tuple[float, float]:

@@ -5,7 +5,7 @@ from dataclasses import asdict, dataclass, field, replace
 from typing import Any, Final
 
 from decoupled_diloco.config.spellings import DAY_S, TIME
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import conflict
 from decoupled_diloco.recipes import (
     AUTO_RECIPE,
     CLASSIC,
@@ -176,16 +176,14 @@ class Survey:
         num_sites = self.num_sites or 1
         most = chips / (ranks or 1)
         if ranks and (count := max(self.learners, default=1)) > most:
-            raise UsageError(
-                Reason.CONFIG_CONFLICT,
+            raise conflict(
                 f"M = {count} with {ranks} ranks each needs {count * ranks} chips, but there are "
-                f"{chips:.0f}; give fewer --ranks or more --chips",
+                f"{chips:.0f}; give fewer --ranks or more --chips"
             )
         if num_sites > most:
-            raise UsageError(
-                Reason.CONFIG_CONFLICT,
+            raise conflict(
                 f"--sites is {num_sites}, but the chips suffice for {int(most)} learners; give "
-                "fewer sites or more --chips",
+                "fewer sites or more --chips"
             )
         counts = set(LEARNERS)
         if chips % (num_sites * self.hosts.gpus_per_node) == 0:

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from decoupled_diloco.config.fields import quantity, setting
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import invalid
 from decoupled_diloco.layout.in_flight import (
     MAX_FLAT_ELEMENTS,
     MAX_ON_DEVICE,
@@ -81,12 +81,11 @@ class Hosts:
             if (value := getattr(self, name)) is not None and not least <= value <= 1e15:
                 flag = f"--{name.replace('_', '-')} {example}"
                 why = f"{name} is {value}; give {least:g} to 1e15, such as {flag}"
-                raise UsageError(Reason.CONFIG_INVALID, why)
+                raise invalid(why)
         if self.ranks and self.ranks % (self.ranks_per_replica or 1):
-            raise UsageError(
-                Reason.CONFIG_INVALID,
+            raise invalid(
                 f"{self.ranks} ranks do not form whole replicas of {self.ranks_per_replica}; give "
-                "--ranks a multiple of --ranks-per-replica",
+                "--ranks a multiple of --ranks-per-replica"
             )
 
 

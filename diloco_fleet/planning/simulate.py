@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final, Literal
 
 import numpy as np
 
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import conflict, invalid
 from decoupled_diloco.settings import RunSettings
 from diloco_fleet.planning.exact import Hub, SimulatedLearner
 from diloco_fleet.planning.kernel import Kernel
@@ -115,9 +115,7 @@ def simulate(
         except DisturbedError as error:
             why_exact = str(error)
     if mode == "skip":
-        raise UsageError(
-            Reason.CONFIG_CONFLICT, f"rounds cannot be skipped: {why_exact}; use mode auto or exact"
-        )
+        raise conflict(f"rounds cannot be skipped: {why_exact}; use mode auto or exact")
     # Every learner has a data shard, but the first round does not wait for scavenged learners.
     if model.scavenged:
         run = replace(run, num_learners=len(timelines), startup_wait_s=model.step)
@@ -206,27 +204,23 @@ def _fragment_traffic(
 def check_run(run: RunSettings) -> None:
     """Raises `UsageError` for run settings that the simulator does not support."""
     if run.snapshot_every > 0:
-        raise UsageError(
-            Reason.CONFIG_CONFLICT, "snapshots are not simulated at scale; unset snapshot_every"
-        )
+        raise conflict("snapshots are not simulated at scale; unset snapshot_every")
     if run.total_tokens:
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
+        raise conflict(
             "a simulation ends at --duration or --total-global-steps; unset total_tokens, or let "
-            "`diloco plan` compute how long they take",
+            "`diloco plan` compute how long they take"
         )
     for name, most in _MOST_OF_RUN.items():
         if (value := getattr(run, name)) > most:
-            raise UsageError(Reason.CONFIG_INVALID, f"{name} is {value}; at most {most:g} here")
+            raise invalid(f"{name} is {value}; at most {most:g} here")
 
 
 def check_size(model: FleetModel, num_learners: int, *, is_taped: bool = False) -> None:
     """Raises `UsageError` if ``num_learners`` is impossible or the simulation is too large."""
     if not model.stragglers <= num_learners <= model.chips:
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
+        raise conflict(
             f"num_learners is {num_learners}; between stragglers ({model.stragglers}) and chips "
-            f"({model.chips:g})",
+            f"({model.chips:g})"
         )
     count = num_learners + model.scavenged
     drawn_s = model.duration + model.step
@@ -249,7 +243,4 @@ def check_size(model: FleetModel, num_learners: int, *, is_taped: bool = False) 
 
 def _at_most(number: float, most: float, what: str, advice: str) -> None:
     if number > most:
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
-            f"that is {number:,.0f} {what}, at most {most:,.0f} are simulated; {advice}",
-        )
+        raise conflict(f"that is {number:,.0f} {what}, at most {most:,.0f} are simulated; {advice}")

@@ -4,7 +4,7 @@ import math
 from dataclasses import dataclass, replace
 from typing import Final
 
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import conflict
 from decoupled_diloco.layout import MAX_SHARDS
 from decoupled_diloco.outer import OuterOptimizer
 from decoupled_diloco.settings import RunSettings
@@ -47,10 +47,9 @@ def size_site(run: RunSettings, sizing: Sizing, hub: Hub, num_sites: int) -> Sit
         UsageError: CONFIG_CONFLICT for more sites than learners.
     """
     if num_sites > sizing.num_learners:
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
+        raise conflict(
             f"--sites is {num_sites}, but there are only {sizing.num_learners} learners; give "
-            "fewer sites or a larger -M",
+            "fewer sites or a larger -M"
         )
     count = math.ceil(sizing.num_learners / num_sites)
     num_shards = sizing.num_shards

@@ -5,7 +5,7 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from decoupled_diloco.config.fields import quantity, setting
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import invalid
 from decoupled_diloco.layout import MAX_SHARDS
 from decoupled_diloco.outer import OuterOptimizer
 from decoupled_diloco.settings import RunSettings
@@ -141,7 +141,7 @@ class Hub:
             why = f"width is {self.width}; give the matrices' shorter side, from 2 to {2**20}"
         else:
             return
-        raise UsageError(Reason.CONFIG_INVALID, why)
+        raise invalid(why)
 
     def loads(self, memory_bytes: float, busy_cores: float, bits_per_s: float) -> dict[str, float]:
         """Returns how many of these machines some work fills, by resource."""

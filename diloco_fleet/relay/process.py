@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from decoupled_diloco import machine
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import conflict
 from decoupled_diloco.rpc.channel import check_target, parse_address
 from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.security.identity import Role, named_by, relay_id
@@ -71,10 +71,9 @@ def _check_certificate(security: Security, site: str, host: str) -> None:
         return
     remedy = f"diloco certs issue {relay_id(site)} --host HOST"
     if (named := named_by(certificate.uris)) is not None and named != (Role.RELAY, site):
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
+        raise conflict(
             f"--site is {site}, but the certificate is that of {'/'.join(named)}; correct "
-            f"--site, or issue one with `{remedy}`",
+            f"--site, or issue one with `{remedy}`"
         )
     if host not in (*_ANY_HOST, *certificate.hosts) and "*" not in "".join(certificate.hosts):
         text = "the certificate does not name %s, so learners will refuse it; issue one with `%s`"
@@ -90,5 +89,5 @@ def _advertised(settings: ServerSettings, port: int) -> str:
         why = (
             f"learners cannot connect to {address.host}; give this relay's address with --advertise"
         )
-        raise UsageError(Reason.CONFIG_CONFLICT, why)
+        raise conflict(why)
     return f"{socket.gethostname()}:{port}"

@@ -5,7 +5,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from decoupled_diloco import presence
-from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.errors import DilocoError, Reason, UsageError, conflict
 from diloco_fleet.replay.script import Follow, Merge, Script
 from diloco_fleet.replay.stats import platform_text
 from diloco_fleet.run_files import RunFiles
@@ -39,9 +39,8 @@ def setup_for(
         _check_shipped(script, run.trainer_json)
         if chosen:
             flags = ", ".join(f"--{name.replace('_', '-')}" for name in chosen)
-            raise UsageError(
-                Reason.CONFIG_CONFLICT,
-                f"a recorded run takes {flags} from its tape; remove that from the command",
+            raise conflict(
+                f"a recorded run takes {flags} from its tape; remove that from the command"
             )
     if run.trainer_json:
         values = dataclasses.asdict(TrainSettings.from_json(run.trainer_json))

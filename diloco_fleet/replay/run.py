@@ -19,14 +19,7 @@ from decoupled_diloco.v1.tape_pb2 import TapeContribution, TapeRound
 from decoupled_diloco.values.versions import DigestKind, Version, digest_of
 from diloco_fleet.compat import torch_merge
 from diloco_fleet.compat.plain_flattening import is_plain, mixtures, with_plain_flattening
-from diloco_fleet.replay.host import (
-    VECTOR,
-    Host,
-    LocalHost,
-    Trainer,
-    use_threads,
-    vector_of,
-)
+from diloco_fleet.replay.host import VECTOR, Host, LocalHost, Trainer, use_threads, vector_of
 from diloco_fleet.replay.script import (
     Action,
     Copy,

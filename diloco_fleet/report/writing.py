@@ -10,12 +10,7 @@ from decoupled_diloco import presence
 from decoupled_diloco.errors import UsageError
 from decoupled_diloco.values.curves import Curves
 from diloco_fleet.report.evidence import Evidence, from_run_directory
-from diloco_fleet.report.figures import (
-    Report,
-    compute_report,
-    step_losses,
-    training_losses,
-)
+from diloco_fleet.report.figures import Report, compute_report, step_losses, training_losses
 from diloco_fleet.report.plots import (
     draw_learning_rates,
     draw_losses,

@@ -10,7 +10,7 @@ wrapper's prefixes (``compat.prefixes``), and the optimizer states that ``model.
 from collections.abc import Mapping
 from typing import Any, Final
 
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import invalid
 from learner_client.checkpoint.outline import Tensors, json_from, json_tensor, unflatten
 from learner_client.core.rank_table import table_json
 
@@ -29,9 +29,8 @@ def upgrade_tensors(stored: Tensors) -> Tensors:
     """
     tensors = {key: value for key, value in stored.items() if not key.startswith(_READABLE_FORMATS)}
     if later := [key for key in tensors if key.startswith(_FORMAT_PREFIX)]:
-        raise UsageError(
-            Reason.CONFIG_INVALID,
-            f"the training state has {later[0]}; start without it, or upgrade this learner",
+        raise invalid(
+            f"the training state has {later[0]}; start without it, or upgrade this learner"
         )
     if "extra.ranks" in tensors:
         tensors["extra.index"] = json_tensor(_upgrade_index(json_from(tensors.pop("extra.ranks"))))

@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import invalid
 
 Tensors = dict[str, torch.Tensor]
 
@@ -54,10 +54,9 @@ def _outline(value: object, path: str, tensors: Tensors) -> object:
         case Mapping() as table if all(isinstance(key, str | int) for key in table):
             # As pairs: JSON would turn keys into strings.
             return {"dict": [[k, _outline(v, f"{path}/{k}", tensors)] for k, v in table.items()]}
-    raise UsageError(
-        Reason.CONFIG_INVALID,
+    raise invalid(
         f"{path} is a {type(value).__name__} that only a pickle could hold; let state_dict return "
-        "tensors, arrays, numbers, strings, None, lists, tuples and dicts",
+        "tensors, arrays, numbers, strings, None, lists, tuples and dicts"
     )
 
 

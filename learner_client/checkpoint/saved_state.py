@@ -6,7 +6,7 @@ from functools import partial
 
 import torch
 
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import invalid
 from decoupled_diloco.storage.snapshots import SnapshotName
 from decoupled_diloco.values.versions import DIGEST_BYTES, DigestKind, Version, copy_digest
 from learner_client.checkpoint.outline import json_from, json_tensor
@@ -123,10 +123,9 @@ def check_saved_state(state: Mapping[str, torch.Tensor]) -> ResumePoint:
     try:
         return _read(state)
     except (KeyError, ValueError, IndexError, RuntimeError, TypeError, AttributeError) as error:
-        raise UsageError(
-            Reason.CONFIG_INVALID,
+        raise invalid(
             f"this is not a learner's saved state ({type(error).__name__}: {error}); give what "
-            "learner.state_dict() returned",
+            "learner.state_dict() returned"
         ) from error
 
 

@@ -17,7 +17,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader
 
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import invalid
 from learner_client.checkpoint.outline import Tensors, flatten, json_from, json_tensor, unflatten
 from learner_client.checkpoint.schedulers import apply_rates, parts_of, plain_scheduler
 from learner_client.checkpoint.training_state import OBJECT_MARK
@@ -65,10 +65,9 @@ class StatefulObjects:
             isinstance(name, str) and name.isidentifier() and isinstance(value, Stateful)
             for name, value in given.items()
         ):
-            raise UsageError(
-                Reason.CONFIG_INVALID,
+            raise invalid(
                 "stateful must map identifiers to objects with state_dict and load_state_dict, as "
-                'in stateful={"scaler": scaler}',
+                'in stateful={"scaler": scaler}'
             )
         given = {name: plain_scheduler(x) for name, x in given.items()}
         self._position = position

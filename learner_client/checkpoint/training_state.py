@@ -22,7 +22,7 @@ import torch
 from safetensors import SafetensorError, safe_open
 from torch import nn
 
-from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.errors import DilocoError, Reason, UsageError, invalid
 from decoupled_diloco.files import storage_errors, write_atomically
 from decoupled_diloco.storage import locations, objects
 from decoupled_diloco.values.urls import Url, path_or_url
@@ -306,7 +306,7 @@ def _corrupt(path: Path | Url, why: str) -> DilocoError:
 
 
 def _invalid(why: str) -> UsageError:
-    return UsageError(Reason.CONFIG_INVALID, f"this is not a training state: {why}")
+    return invalid(f"this is not a training state: {why}")
 
 
 def model_mismatch(why: str) -> UsageError:

@@ -5,7 +5,7 @@ from itertools import islice
 from typing import Final
 
 from decoupled_diloco.config import spellings
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import UsageError, invalid
 from decoupled_diloco.rpc.channel import is_loopback, parse_address
 from decoupled_diloco.security.credentials import Security
 
@@ -26,9 +26,8 @@ def read_addresses(addresses: str | Sequence[str]) -> tuple[str, ...]:
     """
     parts = addresses.split(",") if isinstance(addresses, str) else list(addresses)
     if not parts or len(parts) > MAX_ADDRESSES:
-        raise UsageError(
-            Reason.CONFIG_INVALID,
-            f"address lists {len(parts)} synchronizers; give between 1 and {MAX_ADDRESSES}",
+        raise invalid(
+            f"address lists {len(parts)} synchronizers; give between 1 and {MAX_ADDRESSES}"
         )
     return tuple(dict.fromkeys(str(parse_address(spellings.addresses(part))) for part in parts))
 

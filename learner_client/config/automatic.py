@@ -7,7 +7,7 @@ import difflib
 from collections.abc import Iterable
 from typing import Final
 
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import UsageError, invalid
 
 SERVICES: Final = ("signals", "watchdog", "data_position")
 
@@ -86,6 +86,4 @@ def _invalid(value: object, item: str) -> UsageError:
         remedy = f"did you mean {close[0]}?"
     else:
         remedy = f"write +{close[0]} to add that behavior, or -{close[0]} to remove it"
-    return UsageError(
-        Reason.CONFIG_INVALID, f"automatic is {value!r}; {remedy}", setting="automatic"
-    )
+    return invalid(f"automatic is {value!r}; {remedy}", setting="automatic")

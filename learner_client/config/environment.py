@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from decoupled_diloco.config.fields import choice, same_as, setting, settings_of
 from decoupled_diloco.config.loading import ENV_PREFIX, load_settings, variable_of, variables_for
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import conflict, invalid
 from decoupled_diloco.security.settings import SecuritySettings
 from decoupled_diloco.settings import RunSettings
 from learner_client.config.settings import ClientSettings
@@ -54,11 +54,10 @@ class ScriptSettings(ClientSettings):
         """
         value: str = getattr(self, name)
         if not value:
-            raise UsageError(
-                Reason.CONFIG_CONFLICT,
+            raise conflict(
                 f"the learner has no {name}; start the script with `diloco run -- python "
                 f"SCRIPT`, set {variable_of(name)}, or pass {name}=...; to train alone, "
-                'pass mode="local"',
+                'pass mode="local"'
             )
         return value
 
@@ -95,15 +94,12 @@ def local_settings(
             this mode cannot honour.
     """
     if mode not in ("fleet", "local"):
-        raise UsageError(Reason.CONFIG_INVALID, f"mode is {mode!r}; one of fleet, local")
+        raise invalid(f"mode is {mode!r}; one of fleet, local")
     if settings is None:
         alone = RunSettings(num_learners=1, data_mode="shards", epochs=int(is_alone))
         return alone if mode == "local" else None
     if mode == "fleet":
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
-            'settings are for mode="local"; give those of a fleet to its synchronizer',
-        )
+        raise conflict('settings are for mode="local"; give those of a fleet to its synchronizer')
     return replace(settings, data_mode="shards")  # It has no leader to lease from.
 
 

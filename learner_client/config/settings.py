@@ -9,7 +9,7 @@ from typing import Final
 
 from decoupled_diloco.config.fields import Group, check_limits, choice, same_as, setting
 from decoupled_diloco.config.loading import ENV_PREFIX
-from decoupled_diloco.errors import EXIT_TOLD_TO_LEAVE, Reason, UsageError
+from decoupled_diloco.errors import EXIT_TOLD_TO_LEAVE, conflict, invalid
 from decoupled_diloco.rpc.channel import parse_address
 from decoupled_diloco.rpc.stripes import MAX_CONNECTIONS
 from decoupled_diloco.security.identity import check_site
@@ -242,15 +242,9 @@ class LearnerSettings(ClientSettings, LauncherSettings):
         read_addresses(self.address)
         ClientSettings.__post_init__(self)  # super() does not work in a dataclass with slots.
         if self.integration and not self.command.strip():
-            raise UsageError(
-                Reason.CONFIG_CONFLICT,
-                'integration needs a command, as in: --command "python train.py"',
-            )
+            raise conflict('integration needs a command, as in: --command "python train.py"')
         if self.min_nodes and not self.command.strip():
-            raise UsageError(
-                Reason.CONFIG_CONFLICT,
-                'min_nodes needs an island, as in: --command "torchrun train.py"',
-            )
+            raise conflict('min_nodes needs an island, as in: --command "torchrun train.py"')
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -283,10 +277,7 @@ class EvaluatorSettings(SecuritySettings):
         read_addresses(self.address)
         split_command(self.evaluate_command)
         if isinstance(self.upload_to, Path):
-            raise UsageError(
-                Reason.CONFIG_INVALID,
-                f"upload_to is {self.upload_to}; give a URL such as s3://bucket/model",
-            )
+            raise invalid(f"upload_to is {self.upload_to}; give a URL such as s3://bucket/model")
         check_limits(self)
 
 
@@ -297,10 +288,9 @@ def check_connections(connections: int) -> None:
         UsageError: CONFIG_INVALID.
     """
     if not isinstance(connections, int) or not 0 <= connections <= MAX_CONNECTIONS:
-        raise UsageError(
-            Reason.CONFIG_INVALID,
+        raise invalid(
             f"connections is {connections!r}; a whole number from 1 to {MAX_CONNECTIONS}, or 0 to "
-            "choose automatically",
+            "choose automatically"
         )
 
 
@@ -313,7 +303,6 @@ def split_command(text: str) -> tuple[str, ...]:
     try:
         return tuple(shlex.split(text))
     except ValueError as error:
-        raise UsageError(
-            Reason.CONFIG_INVALID,
-            f"command {text!r} cannot be split into words ({error}); quote it as for a shell",
+        raise invalid(
+            f"command {text!r} cannot be split into words ({error}); quote it as for a shell"
         ) from error

@@ -8,11 +8,7 @@ from dataclasses import replace
 from typing import Final
 
 from decoupled_diloco.values.data_sources import UNNAMED, DataSource
-from learner_client.data.fingerprints import (
-    are_different,
-    fingerprint_spans,
-    make_fingerprint,
-)
+from learner_client.data.fingerprints import are_different, fingerprint_spans, make_fingerprint
 from learner_client.data.leased_data import LeasedData
 from learner_client.data.mixture import Mixture, other_samples_error
 

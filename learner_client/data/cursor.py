@@ -4,7 +4,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Final
 
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import UsageError, invalid
 
 _MAX_ATTEMPTS: Final = 3
 """The first attempts at a batch may only find the end of an epoch, or the number of the next."""
@@ -95,9 +95,7 @@ class LeasedCursor[T](Cursor[T]):
 
 def empty_loader_error() -> UsageError:
     """Returns the error for a loader that has no batch in a whole epoch."""
-    return UsageError(
-        Reason.CONFIG_INVALID, "a pass over the loader gave no batch; check its data and drop_last"
-    )
+    return invalid("a pass over the loader gave no batch; check its data and drop_last")
 
 
 def loader_parts(loader: object) -> list[Any]:

@@ -34,7 +34,7 @@ from typing import Final
 
 from torch.utils.data import get_worker_info
 
-from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.errors import DilocoError, Reason, conflict, invalid
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.data_sources import DataSource, describe_source, is_nameless
 from decoupled_diloco.values.versions import Incarnation
@@ -91,11 +91,10 @@ class DataStatus:
 def check_not_in_worker() -> None:
     """Raises ``CONFIG_CONFLICT`` in a loader's worker, whose copy of the learner gets no leases."""
     if get_worker_info() is not None:
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
+        raise conflict(
             "leased samples cannot be drawn in a loader's worker; give the loader an indexed data "
             "set and batch_sampler=FleetBatchSampler(...), and pack in its collate_fn, or set "
-            "num_workers=0",
+            "num_workers=0"
         )
 
 
@@ -307,10 +306,9 @@ class LeasedData:
         """Extends a source's goal at a call's first draw, and cuts a batch that goes beyond it."""
         queue = queues[0]
         if len(queues) > 1 or not queue.source.length:
-            raise UsageError(
-                Reason.CONFIG_CONFLICT,
+            raise conflict(
                 "a mixture or endless data has no last sample at which the run could end; give the "
-                "run a length, such as --total-tokens",
+                "run a length, such as --total-tokens"
             )
         if queue.extended_at != self.goals.num_calls:
             queue.extended_at = self.goals.num_calls
@@ -408,19 +406,17 @@ class LeasedData:
         if (failure := self._failure()) is not None:
             raise failure
         if not self._is_leased:
-            raise UsageError(
-                Reason.CONFIG_CONFLICT,
+            raise conflict(
                 "this run does not lease its data: train on the data shard learner.shard, or "
-                "start the synchronizer with data_mode = leases",
+                "start the synchronizer with data_mode = leases"
             )
 
     def _check_may_block(self) -> None:
         if not self.may_wait and asyncio._get_running_loop() is not None:
-            raise UsageError(
-                Reason.CONFIG_CONFLICT,
+            raise conflict(
                 "this batch must wait for its leases, which would block the event "
                 "loop that fetches them; enter the learner by `with` instead of `async with`, or "
-                "draw the batches in a thread",
+                "draw the batches in a thread"
             )
 
     def _count_steps_past_epoch(self, mixture: Mixture | None) -> float | None:
@@ -466,7 +462,7 @@ class LeasedData:
         It refuses or warns of a batch ``size`` that is too large for the leases or for a source.
         """
         if size < 1:
-            raise UsageError(Reason.CONFIG_CONFLICT, f"cannot take {size} samples; take at least 1")
+            raise conflict(f"cannot take {size} samples; take at least 1")
         lease_length = self._compute_min_lease_length(size)
         self._largest_batch = max(self._largest_batch, size)
         per_step = max(self._last_step_samples, self.step_batches * size)
@@ -575,10 +571,9 @@ class LeasedData:
         if self.is_exhausted:  # The script may have counted a partial batch as a whole one.
             num_trained = min(num_trained, num_handed)
         if not 0 <= num_trained <= num_handed:
-            raise UsageError(
-                Reason.CONFIG_INVALID,
+            raise invalid(
                 f"num_samples is {num_trained}, but {num_handed} samples were handed out and not "
-                "trained; give the size of the batch of this step",
+                "trained; give the size of the batch of this step"
             )
         if not num_trained:
             return False

@@ -16,7 +16,7 @@ from typing import Any, Final
 
 import numpy as np
 
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import Reason, UsageError, conflict, invalid
 from decoupled_diloco.values.counts import MAX_COUNT
 from decoupled_diloco.values.data_sources import (
     MAX_GROWTHS,
@@ -150,10 +150,9 @@ def check_same_length(declared: DataSource, recorded: int) -> None:
             f"a source can grow up to {MAX_GROWTHS} times, with data_mode = leases. "
             "Otherwise give the new samples a new name"
         )
-    raise UsageError(
-        Reason.CONFIG_CONFLICT,
+    raise conflict(
         f"{describe_source(declared.given_name or declared.name)} has {recorded} samples in this "
-        f"run, and {declared.length} here; {remedy}",
+        f"run, and {declared.length} here; {remedy}"
     )
 
 
@@ -229,4 +228,4 @@ def _check_integer(what: str, value: int, least: int, most: int) -> int:
 
 
 def _invalid(message: str) -> UsageError:
-    return UsageError(Reason.CONFIG_INVALID, message)
+    return invalid(message)

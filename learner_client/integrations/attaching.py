@@ -26,7 +26,7 @@ from collections.abc import Callable, Iterator
 from types import ModuleType
 from typing import TYPE_CHECKING, Any, Final
 
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import conflict
 from learner_client.integrations.unchanged import (
     own_folder,
     patch_method,
@@ -198,10 +198,9 @@ def _check_one_model(model: object) -> None:
     if not _trained_model:
         _trained_model.append(weakref.ref(model))
     elif _trained_model[0]() is not model:
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
+        raise conflict(
             "the script trains a second model, and a run holds only one; train each in a run of "
-            "its own, or drop the option `integration` and give one trainer a DilocoCallback",
+            "its own, or drop the option `integration` and give one trainer a DilocoCallback"
         )
 
 

@@ -30,7 +30,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from decoupled_diloco.config.loading import ENV_PREFIX
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import Reason, UsageError, conflict, invalid
 from decoupled_diloco.values.endings import OWN_SCHEDULE_ADVICE, SCRIPT_ENDED, RunProgress
 from decoupled_diloco.values.fingerprints import check_fingerprints
 from learner_client import Island, Learner, OptimizerState, wait_for_settings
@@ -52,12 +52,7 @@ from learner_client.data.fingerprints import tokenizer_fingerprint
 from learner_client.data.sources import SourceMeter
 from learner_client.integrations.feed import Feed
 from learner_client.integrations.leasing import LeasedFeed, can_lease
-from learner_client.integrations.schedule import (
-    FleetSchedule,
-    Span,
-    rewind,
-    span_of,
-)
+from learner_client.integrations.schedule import FleetSchedule, Span, rewind, span_of
 from learner_client.integrations.trackers import Figures
 from learner_client.island.rpc.ranks import Ranks
 from learner_client.model.deepspeed import is_engine
@@ -146,9 +141,7 @@ class LearnerCallback:
         **options: Any,  # noqa: ANN401 - passed to Learner
     ) -> None:
         if stage is not None and not (isinstance(stage, int) and stage >= 0):
-            raise UsageError(
-                Reason.CONFIG_INVALID, f"stage is {stage!r}; give a whole number of at least 0"
-            )
+            raise invalid(f"stage is {stage!r}; give a whole number of at least 0")
         self._options: dict[str, Any] = {"learner_id": learner_id, **options}
         self._stated_stage = stage
         self._is_stretch_stated = stretch_schedule is not None
@@ -167,9 +160,8 @@ class LearnerCallback:
             UsageError: ``CONFIG_CONFLICT`` if training has not started yet.
         """
         if self._learner is None:
-            raise UsageError(
-                Reason.CONFIG_CONFLICT,
-                "the callback has not joined yet; pass it to the trainer and start training first",
+            raise conflict(
+                "the callback has not joined yet; pass it to the trainer and start training first"
             )
         return self._learner
 
@@ -609,7 +601,7 @@ class LearnerCallback:
 
     def _leave_for_conflict(self, message: str) -> UsageError:
         """Leaves the run with a ``CONFIG_CONFLICT``, and returns that for the caller to raise."""
-        error = UsageError(Reason.CONFIG_CONFLICT, message)
+        error = conflict(message)
         self.__exit__(UsageError, error, None)
         return error
 

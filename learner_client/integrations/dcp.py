@@ -24,11 +24,7 @@ from torch.distributed.checkpoint.hf_storage import (
     HuggingFaceStorageWriter,
 )
 from torch.distributed.checkpoint.metadata import TensorStorageMetadata
-from torch.distributed.checkpoint.state_dict import (
-    StateDictOptions,
-    get_state_dict,
-    set_state_dict,
-)
+from torch.distributed.checkpoint.state_dict import StateDictOptions, get_state_dict, set_state_dict
 from torch.distributed.checkpoint.state_dict_loader import load
 from torch.distributed.checkpoint.state_dict_saver import save
 from torch.distributed.checkpoint.stateful import Stateful
@@ -36,7 +32,7 @@ from torch.distributed.tensor import DTensor
 from torch.optim import Optimizer
 
 from decoupled_diloco import presence
-from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.errors import DilocoError, Reason, UsageError, conflict, invalid
 from decoupled_diloco.files import fsync_path, storage_errors
 from learner_client.checkpoint.outline import flatten, unflatten
 from learner_client.model.tensors import decoded, is_encoded, write_values
@@ -62,7 +58,7 @@ def save_checkpoint(
         DilocoError: ``STORAGE_FAILED`` or ``DISK_FULL``.
     """
     if presence.exists(folder):
-        raise UsageError(Reason.CONFIG_CONFLICT, f"{folder} exists; name a new folder")
+        raise conflict(f"{folder} exists; name a new folder")
     with _prevent_step(optimizer):
         states = _shared_states(model, optimizer)
     states |= {_key_of(name, _rank()): other.state_dict() for name, other in others.items()}
@@ -108,10 +104,9 @@ def load_checkpoint(
         }
     _check_ranks(folder, others, all_metadata)
     if missing := sorted(names - stored.keys()):
-        raise UsageError(
-            Reason.CONFIG_INVALID,
+        raise invalid(
             f"{folder} has no {', '.join(missing)}; give a folder that save_checkpoint wrote with "
-            "these (DCP's default format is a pickle, and is not read)",
+            "these (DCP's default format is a pickle, and is not read)"
         )
     live: _Tensors = {}
     for name, state in _shared_states(model, optimizer).items():
@@ -179,10 +174,9 @@ def _check_ranks(folder: Path, others: Collection[str], keys: Collection[str]) -
     last_rank = dist.get_world_size() - 1 if dist.is_initialized() else 0
     saved = [name for name in others if _key_of(name, 0) in keys]
     if incomplete := [name for name in saved if _key_of(name, last_rank) not in keys]:
-        raise UsageError(
-            Reason.CONFIG_INVALID,
+        raise invalid(
             f"{folder} has {', '.join(incomplete)} for fewer than {last_rank + 1} ranks; load "
-            "model and optimizer alone",
+            "model and optimizer alone"
         )
 
 

@@ -29,7 +29,7 @@ from torch.distributed.fsdp import FullyShardedDataParallel
 from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 from transformers.trainer_pt_utils import find_batch_size
 
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import Reason, UsageError, conflict
 from learner_client import Island, Learner
 from learner_client.checkpoint.schedulers import plain_scheduler
 from learner_client.core.trainer_count import Count
@@ -433,4 +433,4 @@ def _hides_parameters(args: TrainingArguments, model: Any) -> bool:
 
 
 def _conflict(message: str) -> UsageError:
-    return UsageError(Reason.CONFIG_CONFLICT, message)
+    return conflict(message)

@@ -25,7 +25,7 @@ import torch
 from lightning.pytorch import Callback, LightningModule, Trainer
 from lightning.pytorch.utilities.data import extract_batch_size
 
-from decoupled_diloco.errors import EXIT_TERMINATED, Reason, UsageError
+from decoupled_diloco.errors import EXIT_TERMINATED, Reason, conflict
 from learner_client import Island
 from learner_client.core.trainer_count import Count
 from learner_client.integrations.callback import LearnerCallback
@@ -74,10 +74,9 @@ class DilocoCallback(LearnerCallback, Callback):
         supported = kinds.SingleDeviceStrategy, kinds.DDPStrategy, kinds.ModelParallelStrategy
         is_supported = isinstance(strategy, supported)
         if stage == "fit" and (not is_supported or isinstance(strategy, kinds.DeepSpeedStrategy)):
-            raise UsageError(
-                Reason.CONFIG_CONFLICT,
+            raise conflict(
                 f"{type(strategy).__name__} is not supported; use one device, DDP, or FSDP2 "
-                "with ModelParallelStrategy",
+                "with ModelParallelStrategy"
             )
 
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from torch.utils.data import Sampler
 
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import Reason, conflict, invalid
 from learner_client.data.comparing import compare_with_run
 from learner_client.data.dividing import is_map_style
 from learner_client.data.leases.prefetching import check_support
@@ -190,10 +190,7 @@ class FleetBatchSampler(Sampler[list[int]]):
         if branch_progress is not None and not (
             hasattr(branch_progress, "__float__") and 0 <= branch_progress <= 1
         ):
-            raise UsageError(
-                Reason.CONFIG_INVALID,
-                f"branch_progress is {branch_progress!r}; give a number from 0 to 1",
-            )
+            raise invalid(f"branch_progress is {branch_progress!r}; give a number from 0 to 1")
         self._mixture: Mixture | None = None
         self._stages: Stages | None = None
         contents = 0
@@ -209,15 +206,13 @@ class FleetBatchSampler(Sampler[list[int]]):
         elif weights is None:
             name = f"FleetBatchSampler of {length} with seed {seed}"
         else:
-            raise UsageError(
-                Reason.CONFIG_INVALID,
-                'weights need named sources; give {"web": web, "code": code} instead of a length',
+            raise invalid(
+                'weights need named sources; give {"web": web, "code": code} instead of a length'
             )
         if min(length, batch_size, batches_per_step) < 1:
-            raise UsageError(
-                Reason.CONFIG_INVALID,
+            raise invalid(
                 f"length, batch_size and batches_per_step are {length}, {batch_size} and "
-                f"{batches_per_step}; each at least 1",
+                f"{batches_per_step}; each at least 1"
             )
         self._reader = learner
         self._length = length
@@ -383,5 +378,5 @@ def _locate(reader: Learner | Island | LearnerCallback) -> tuple[SourceCounts, i
     """Returns the counts of a sampler's fixed shard. Raises ``UsageError`` if it has none."""
     learner = learner_of(reader)
     if learner.settings.data_mode == "leases":
-        raise UsageError(Reason.CONFIG_CONFLICT, "the leases hold the sampler's position")
+        raise conflict("the leases hold the sampler's position")
     return counts_of(learner)

@@ -25,7 +25,7 @@ from megatron.core.optimizer_param_scheduler import OptimizerParamScheduler
 from megatron.core.tensor_parallel import VocabParallelEmbedding
 from torch import nn
 
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import UsageError, conflict, invalid
 from learner_client import FlatRange, Placement
 from learner_client.integrations.callback import LearnerCallback
 from learner_client.integrations.schedule import Span, stretched
@@ -93,16 +93,14 @@ class MegatronCallback(LearnerCallback):
             DilocoError: as creating and entering an ``Island``.
         """
         if self.split_data:
-            raise UsageError(
-                Reason.CONFIG_CONFLICT,
+            raise conflict(
                 "split_data does not know Megatron's loaders; choose the data by "
-                "learner.rank_shard or learner.seed()",
+                "learner.rank_shard or learner.seed()"
             )
         if scheduler is not None and (increment is None or increment < 1):
-            raise UsageError(
-                Reason.CONFIG_INVALID,
+            raise invalid(
                 f"increment is {increment}; give what the loop passes to scheduler.step, such as "
-                "the global batch size",
+                "the global batch size"
             )
         chunks = parts_of(model)
         placement = MegatronPlacement(chunks, optimizer)
@@ -314,4 +312,4 @@ def _renumber(name: str, sharded: ShardedTensor) -> str:
 
 
 def _refusal(what: str, remedy: str) -> UsageError:
-    return UsageError(Reason.CONFIG_CONFLICT, f"an island cannot serve {what}; {remedy}")
+    return conflict(f"an island cannot serve {what}; {remedy}")

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from torch.utils.data import default_collate
 
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import invalid
 from decoupled_diloco.threads import thread_pool
 from learner_client import Island, Learner
 from learner_client.data.order import SampleOrder
@@ -67,7 +67,7 @@ class ShardedDataset:
         name: str = "",
     ) -> None:
         if batch_size < 1:
-            raise UsageError(Reason.CONFIG_INVALID, f"batch_size is {batch_size}; at least 1")
+            raise invalid(f"batch_size is {batch_size}; at least 1")
         self._files = _normalize_files(files)
         self._read = read
         self._learner = learner
@@ -142,20 +142,16 @@ class ShardedDataset:
     def _check_rows(self, own_files: range) -> None:
         """Raises once all files have proved empty, since the reading would otherwise never end."""
         if all(self._rows_by_file.get(index) == 0 for index in own_files):
-            raise UsageError(
-                Reason.CONFIG_INVALID,
+            raise invalid(
                 f"the {len(own_files)} files of this rank, such as {self._files[own_files[0]]}, "
-                "give no row; check them and the filters in read",
+                "give no row; check them and the filters in read"
             )
 
     def _open(self, index: int) -> Iterator[Row]:
         """Starts a file's pipeline, and returns its blocks once the first is there."""
         dataset = self._read(self._files[index])
         if not hasattr(dataset, "context"):
-            raise UsageError(
-                Reason.CONFIG_INVALID,
-                f"read returned a {type(dataset).__name__}; return a ray.data.Dataset",
-            )
+            raise invalid(f"read returned a {type(dataset).__name__}; return a ray.data.Dataset")
         dataset.context.execution_options.preserve_order = True
         blocks = iter(dataset.iter_batches(batch_size=None, batch_format="numpy"))
         return itertools.chain(list(itertools.islice(blocks, 1)), blocks)
@@ -166,10 +162,9 @@ def _normalize_files(files: object) -> list[Any]:
     if isinstance(files, Sequence) and not isinstance(files, str):
         with contextlib.suppress(TypeError):
             return list(json.loads(json.dumps(list(files), default=os.fspath)))
-    raise UsageError(
-        Reason.CONFIG_INVALID,
+    raise invalid(
         f"files, a {type(files).__name__}, is no list of paths or JSON values; give a sorted list "
-        "of the files, and build their Dataset in read",
+        "of the files, and build their Dataset in read"
     )
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple, cast
 
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import UsageError, conflict
 from learner_client.data.sources import SourceCounts, SourceMeter
 
 if TYPE_CHECKING:
@@ -80,7 +80,6 @@ def _share_of(reader: Learner | Island | LearnerCallback) -> tuple[int, int]:
 def check_enough(number: int, what: str, place: SharePlace) -> None:
     """Raises ``CONFIG_CONFLICT`` if some share would be empty."""
     if number < place.num_shards:
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
-            f"{number} {what} for {place.num_shards} shards; each learner and rank needs one",
+        raise conflict(
+            f"{number} {what} for {place.num_shards} shards; each learner and rank needs one"
         )

@@ -23,7 +23,7 @@ from torch.utils.data import (
     WeightedRandomSampler,
 )
 
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import UsageError, conflict
 from learner_client.integrations.loading import FleetBatchSampler, ShardedStream
 
 
@@ -149,9 +149,8 @@ def _is_of_datasets(data: object, name: str) -> bool:
 
 
 def _cannot_split(what: str) -> UsageError:
-    return UsageError(
-        Reason.CONFIG_CONFLICT,
+    return conflict(
         f"the callback cannot split {what}; give each learner data of its own, and pass "
         "split_data=False or, under the launcher's option `integration`, set "
-        "DILOCO_SPLIT_DATA=false",
+        "DILOCO_SPLIT_DATA=false"
     )

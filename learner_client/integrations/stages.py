@@ -14,7 +14,7 @@ import weakref
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import Reason, UsageError, invalid
 from decoupled_diloco.values.data_sources import DataSource
 from learner_client.data.mixture import Mixture
 from learner_client.monitoring.progress import log_line
@@ -124,11 +124,10 @@ class Stages:
         unused = declared.difference(*(x.names for x in self._probes))
         for name, meant in itertools.product(failed.names, sorted(unused)):
             if name not in declared and _is_misspelling(name, meant):
-                raise UsageError(
-                    Reason.CONFIG_INVALID,
+                raise invalid(
                     f"{name!r} has a weight at progress {failed.progress:.1%} but is no source, "
                     f"and the source {meant!r} never has one; correct the spelling, or leave "
-                    f"out {meant!r} if {name!r} belongs to a later sampler",
+                    f"out {meant!r} if {name!r} belongs to a later sampler"
                 )
 
 

@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 from torch.utils.data import IterableDataset, get_worker_info
 
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import Reason, invalid
 from learner_client.data.sources import SourceMeter, combine_checksums
 from learner_client.integrations.shares import SharePlace, check_enough, counts_of, place_of
 from learner_client.private_names import log_warning
@@ -76,16 +76,14 @@ class ShardedStream(IterableDataset[Any]):
         name: str = "",
     ) -> None:
         if not isinstance(getattr(source, "num_shards", None), int):
-            raise UsageError(
-                Reason.CONFIG_INVALID,
+            raise invalid(
                 f"the source is a {type(source).__name__}; give one datasets.IterableDataset, as "
-                'from load_dataset(..., split="train", streaming=True)',
+                'from load_dataset(..., split="train", streaming=True)'
             )
         if samples_per_step < 1 or shuffle_buffer < 0:
-            raise UsageError(
-                Reason.CONFIG_INVALID,
+            raise invalid(
                 f"samples_per_step is {samples_per_step} and shuffle_buffer {shuffle_buffer}; at "
-                "least 1 and 0",
+                "least 1 and 0"
             )
         self._source = source
         self._learner_or_place: Learner | Island | LearnerCallback | SharePlace = learner

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from torch import Tensor
 
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import conflict, invalid
 from learner_client import Island, Learner
 
 CountTokens = Callable[[Any], int | Tensor]
@@ -30,11 +30,10 @@ def choose_count(learner: Learner | Island, count_samples: Callable[[Any], int])
         if (num_tokens := count_ids(batch)) is not None:
             return num_tokens
         if learner.settings.total_tokens:
-            raise UsageError(
-                Reason.CONFIG_CONFLICT,
+            raise conflict(
                 "the run ends at total_tokens, but the callback finds no token ids in the batch; "
                 "give it count_tokens, or set DILOCO_TOKENS_PER_SAMPLE to the tokens in a sample "
-                "(1 counts samples) or to the key of the batch that holds them",
+                "(1 counts samples) or to the key of the batch that holds them"
             )
         return count_samples(batch)
 
@@ -90,8 +89,7 @@ def count_declared(declared: str, count_samples: Callable[[Any], int], batch: An
     keys = {key.strip() for key in declared.split(",")}
     if keys <= sizes.keys():
         return sum(sizes[key] for key in keys)
-    raise UsageError(
-        Reason.CONFIG_INVALID,
+    raise invalid(
         f"DILOCO_TOKENS_PER_SAMPLE is {declared!r}; give a whole number of at least 1"
-        + (f", or the key of a tensor among {', '.join(map(str, sizes))}" if sizes else ""),
+        + (f", or the key of a tensor among {', '.join(map(str, sizes))}" if sizes else "")
     )

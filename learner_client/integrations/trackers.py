@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Self
 
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import invalid
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -133,16 +133,11 @@ def check_trackers(kinds: Collection[str]) -> None:
     """
     for kind in kinds:
         if kind not in _OPENERS:
-            raise UsageError(
-                Reason.CONFIG_INVALID, f"tracker is {kind!r}; one of {', '.join(_OPENERS)}"
-            )
+            raise invalid(f"tracker is {kind!r}; one of {', '.join(_OPENERS)}")
         spec = importlib.util.find_spec(kind)
         # A log folder of the same name looks like a namespace package.
         if spec is None or spec.origin is None:
-            raise UsageError(
-                Reason.CONFIG_INVALID,
-                f"the tracker {kind} is not installed: pip install {kind}",
-            )
+            raise invalid(f"the tracker {kind} is not installed: pip install {kind}")
 
 
 @contextlib.contextmanager

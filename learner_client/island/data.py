@@ -9,7 +9,7 @@ from typing import Final
 
 import numpy as np
 
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import invalid
 from learner_client.data.leased_data import LeasedData, check_not_in_worker
 from learner_client.data.leases.samples import Index, deal
 from learner_client.data.mixture import Mixture
@@ -103,7 +103,7 @@ class IslandData:
         # An all-gather, which raises if some rank is in a call of another name.
         sizes = self._ranks.reduce("data.batch", int(num_samples), combine=list)
         if min(sizes) < 0:
-            raise UsageError(Reason.CONFIG_INVALID, f"num_samples by rank is {sizes}; at least 0")
+            raise invalid(f"num_samples by rank is {sizes}; at least 0")
         group_sizes = [max(sizes[rank] for rank in group) for group in self._batch_groups]
 
         def draw_for_all(leased: LeasedData) -> list[Index] | None:

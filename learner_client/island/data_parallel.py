@@ -17,7 +17,7 @@ from torch.distributed.fsdp import FSDPModule
 from torch.distributed.tensor import DTensor
 from torch.nn.parallel import DistributedDataParallel
 
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import Reason, invalid
 from learner_client.island.rpc.ranks import Ranks
 from learner_client.model.boxes import Box
 from learner_client.model.views import box_of
@@ -81,11 +81,10 @@ def find_batch_groups(
     num_groups = min(group_counts)
     if len(group_counts) > 1 or set(group_of_rank) != set(range(num_groups)):
         how = "are" if given is not None else "seem to be"
-        raise UsageError(
-            Reason.CONFIG_INVALID,
+        raise invalid(
             f"the data-parallel ranks {how} {[tuple(x[:2]) for x in coordinates]}, as "
             "(index, count) by rank; check that all ranks have the same model, or pass "
-            "data_parallel on every rank, with one count and every index below it",
+            "data_parallel on every rank, with one count and every index below it"
         )
     groups: list[list[int]] = [[] for _ in range(num_groups)]
     for rank, index in enumerate(group_of_rank):
@@ -106,10 +105,9 @@ def combine_steps(steps: Sequence[Step], groups: BatchGroups) -> Step:
     sample_counts = [n for n in samples if n is not None]
     is_counted_by_some = 0 < len(sample_counts) < len(steps)
     if min(*tokens, *sample_counts, 0) < 0 or is_counted_by_some:
-        raise UsageError(
-            Reason.CONFIG_INVALID,
+        raise invalid(
             f"by rank, num_tokens is {tokens} and num_samples {samples}; each must be >= 0, and "
-            "num_samples must be given by all ranks or by none",
+            "num_samples must be given by all ranks or by none"
         )
     group_tokens = [max(tokens[rank] for rank in group) for group in groups]
     losses = [

@@ -22,7 +22,7 @@ from torch import distributed as dist
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
-from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.errors import DilocoError, Reason, conflict
 from decoupled_diloco.rpc.settings_proto import settings_from_proto, settings_to_proto
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1 import types_pb2
@@ -181,10 +181,9 @@ class Island(Participant):
         **options: Any,  # noqa: ANN401 - see LearnerOptions
     ) -> None:
         if options.pop("training_state", None):
-            raise UsageError(
-                Reason.CONFIG_CONFLICT,
+            raise conflict(
                 "training_state describes a single process; leave it out, and pass the island its "
-                "optimizer, and further objects as stateful",
+                "optimizer, and further objects as stateful"
             )
         self._ranks = ranks = Ranks(rank_timeout_s)
         self.rank = ranks.rank
@@ -323,7 +322,7 @@ class Island(Participant):
     @property
     def _view(self) -> View:
         if self._shared_view is None:
-            raise UsageError(Reason.CONFIG_CONFLICT, "the island has not joined; enter it first")
+            raise conflict("the island has not joined; enter it first")
         return self._shared_view
 
     def _call[T](self, name: str, work: Callable[[Session], T]) -> T:
@@ -445,10 +444,9 @@ def _check_same_behaviors(ranks: Ranks, options: LearnerOptions) -> None:
     """Raises unless all ranks agree on ``automatic``, whose collectives would otherwise hang."""
     values = ranks.share(describe(options.behaviors))
     if (other := next((i for i, x in enumerate(values) if x != values[0]), None)) is not None:
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
+        raise conflict(
             f"automatic is {values[0]} on rank 0 and {values[other]} on rank {other}; give all "
-            "ranks the same arguments and DILOCO_* variables",
+            "ranks the same arguments and DILOCO_* variables"
         )
 
 

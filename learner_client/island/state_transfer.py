@@ -19,12 +19,7 @@ import xxhash
 
 from decoupled_diloco.codecs import iter_chunks
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
-from learner_client.checkpoint.transfer import (
-    Incoming,
-    IncomingTensors,
-    OutgoingTensors,
-    oversized,
-)
+from learner_client.checkpoint.transfer import Incoming, IncomingTensors, OutgoingTensors, oversized
 from learner_client.island.byte_streams import ByteStream, Windows
 from learner_client.island.connections import Connections
 from learner_client.island.rpc.calls import Call, Calls

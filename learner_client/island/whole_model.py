@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 import torch
 from torch.distributed.fsdp import FullyShardedDataParallel
 
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import Reason, UsageError, invalid
 from decoupled_diloco.layout import Role, TensorSpec
 from decoupled_diloco.layout.parts import impossible
 from learner_client.checkpoint.checksums import digest_of_values
@@ -252,10 +252,9 @@ def _first_names(groups: Iterable[Sequence[str]]) -> dict[str, str]:
 
 def _check_known(known: Collection[str], argument: str, names: Iterable[str]) -> None:
     if unknown := [name for name in names if name not in known]:
-        raise UsageError(
-            Reason.CONFIG_INVALID,
+        raise invalid(
             f"{argument} has {unknown[0]!r}, which is a parameter on no rank; the names are those "
-            "of model.named_parameters()",
+            "of model.named_parameters()"
         )
 
 

@@ -24,13 +24,7 @@ from typing import Final
 
 from decoupled_diloco.config.fields import settings_of
 from decoupled_diloco.config.loading import ENV_PREFIX, variable_of
-from decoupled_diloco.errors import (
-    EXIT_OK,
-    EXIT_TOLD_TO_LEAVE,
-    EXIT_USAGE,
-    Reason,
-    UsageError,
-)
+from decoupled_diloco.errors import EXIT_OK, EXIT_TOLD_TO_LEAVE, EXIT_USAGE, conflict
 from decoupled_diloco.processes import adopt_orphans, describe_exit, end_descendants
 from learner_client.config.settings import LearnerSettings, split_command
 from learner_client.launcher.attempt import Attempt
@@ -172,11 +166,10 @@ def _run_here(
         tell_hub(settings, result, describe_exit(code) + why, tail_of(output))
     # Only the machine of rank 0 has a journal.
     if result == EXIT_OK and settings.integration and not (progress.joined or has_remote_ranks):
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
+        raise conflict(
             f"the command ended without training with {settings.integration}, so it never joined "
             "the run; name the library that it uses, and let it keep the inherited PYTHONPATH. "
-            "A Fabric loop needs a Learner",
+            "A Fabric loop needs a Learner"
         )
     if result == EXIT_OK and settings.fail_if_ended_early:
         progress.check_not_early()

@@ -26,8 +26,8 @@ from decoupled_diloco.errors import (
     EXIT_RETRY,
     EXIT_TERMINATED,
     EXIT_TOLD_TO_LEAVE,
-    Reason,
-    UsageError,
+    conflict,
+    invalid,
 )
 from decoupled_diloco.rpc.channel import Address, parse_address
 from learner_client.config.environment import MAX_NODES_VARIABLE
@@ -73,15 +73,13 @@ class ElasticNode:
         self._last_pause_s = 0.0
         count, index, address = _read_nodes(environ)
         if settings.min_nodes > count:
-            raise UsageError(
-                Reason.CONFIG_CONFLICT,
-                f"min_nodes is {settings.min_nodes}, but PET_NNODES is only {count}; lower it",
+            raise conflict(
+                f"min_nodes is {settings.min_nodes}, but PET_NNODES is only {count}; lower it"
             )
         if flag := _OUR_FLAGS.search(" ".join(split_command(settings.command))):
-            raise UsageError(
-                Reason.CONFIG_CONFLICT,
+            raise conflict(
                 f"with min_nodes, the launcher configures torchrun's rendezvous; leave {flag[0]} "
-                "out of the command",
+                "out of the command"
             )
         self.is_first = index == 0
         is_optional = not self.is_first and settings.min_nodes < count
@@ -116,11 +114,10 @@ class ElasticNode:
             settings.address, timeout_s=settings.join_timeout_s, security=settings.security()
         )
         if run.data_mode != "leases":
-            raise UsageError(
-                Reason.CONFIG_CONFLICT,
+            raise conflict(
                 f"min_nodes needs a run that leases its data, but run {run.run_id} has fixed data "
                 "shards, of which an island would repeat and skip samples when its size changes; "
-                "begin a run without --data-mode shards, or leave min_nodes out",
+                "begin a run without --data-mode shards, or leave min_nodes out"
             )
         if settings.checkpoints is None:
             logger.warning(
@@ -206,10 +203,9 @@ def _read_nodes(environ: Mapping[str, str]) -> tuple[int, int, Address]:
     host = environ.get("PET_MASTER_ADDR", "").strip("[]")
     port = environ.get("PET_MASTER_PORT") or TORCHRUN_PORT
     if not (host and all(x.isdecimal() for x in (count, index, port)) and int(index) < int(count)):
-        raise UsageError(
-            Reason.CONFIG_INVALID,
+        raise invalid(
             f"min_nodes needs the island's nodes, but this is node {index!r} of {count!r}, which "
             f"meet at {host!r} on port {port!r}; set PET_NNODES to their full number, "
-            "PET_NODE_RANK to 0, 1 and so on, and PET_MASTER_ADDR to the name of node 0",
+            "PET_NODE_RANK to 0, 1 and so on, and PET_MASTER_ADDR to the name of node 0"
         )
     return int(count), int(index), parse_address(str(Address(host, int(port))))

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from decoupled_diloco.config.loading import variable_of
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import invalid
 from learner_client.config.settings import split_command
 
 EXIT_S: Final = 2
@@ -56,8 +56,7 @@ def start_command(
     try:
         return subprocess.Popen(words, env=variables, stderr=stderr)
     except OSError as error:
-        raise UsageError(
-            Reason.CONFIG_INVALID,
+        raise invalid(
             f"the {setting} {words[0]!r} cannot be started ({error.strerror}); name a program "
-            "that is on PATH, as in: python script.py",
+            "that is on PATH, as in: python script.py"
         ) from error

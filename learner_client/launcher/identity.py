@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Final
 
 from decoupled_diloco import presence
-from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.errors import DilocoError, Reason, conflict, invalid
 from decoupled_diloco.files import storage_errors, write_file
 from decoupled_diloco.rpc.enrollment import Enrollment
 from decoupled_diloco.security.authority import TLS_FILES, tls_settings
@@ -53,10 +53,9 @@ def identified(settings: LearnerSettings) -> LearnerSettings:
     if certified is None and settings.learner_id_pool is not None:
         learner_id = take_id(settings.learner_id_pool, settings.run_dir, settings.site, kept)
     elif certified is None and path is None:
-        raise UsageError(
-            Reason.CONFIG_INVALID,
+        raise invalid(
             "learner_id is empty; give --learner-id a stable name, or --learner-id-file a file "
-            "that keeps one",
+            "that keeps one"
         )
     else:
         learner_id = kept or certified or _new_id("learner")
@@ -98,20 +97,18 @@ def _certified(settings: LearnerSettings) -> str | None:
     uris = material.certificate.uris
     found = named_by(uris)
     if found is None or found[0] is not Role.LEARNER:
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
+        raise conflict(
             f"tls_cert {settings.tls_cert} is not a learner certificate: its URIs are "
-            f"{list(uris)}; issue one with `diloco certs issue learner/NAME`",
+            f"{list(uris)}; issue one with `diloco certs issue learner/NAME`"
         )
     return found[1]
 
 
 def _checked(settings: LearnerSettings, certified: str | None) -> LearnerSettings:
     if certified not in (None, settings.learner_id):
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
+        raise conflict(
             f"learner_id is {settings.learner_id!r}, but tls_cert {settings.tls_cert} belongs to "
-            f"{certified!r}; give the learner its own certificate, or leave its id out",
+            f"{certified!r}; give the learner its own certificate, or leave its id out"
         )
     return settings
 
@@ -121,10 +118,9 @@ def _read(path: Path) -> str:
         content = file.read(_MAX_BYTES + 1)
     text = content.decode("utf-8-sig", errors="replace").strip()
     if len(content) > _MAX_BYTES or not re.fullmatch(r"[\w.-]+", text, re.ASCII):
-        raise UsageError(
-            Reason.CONFIG_INVALID,
+        raise invalid(
             f"learner_id_file {path} holds no id of letters, digits, '-', '_' and '.' in UTF-8; "
-            "remove the file for a new id",
+            "remove the file for a new id"
         )
     return text
 
@@ -199,10 +195,9 @@ def with_certificate(settings: LearnerSettings) -> LearnerSettings:
         return settings
     given = [name for name in TLS_FILES if getattr(settings, name) is not None]
     if given or settings.learner_id:
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
+        raise conflict(
             f"tls_pool gives a learner its certificate and its id; leave "
-            f"{' and '.join(given) or 'learner_id'} out",
+            f"{' and '.join(given) or 'learner_id'} out"
         )
     kept = settings.learner_id_file
     before = ""
@@ -218,10 +213,9 @@ def with_certificate(settings: LearnerSettings) -> LearnerSettings:
                 with storage_errors(kept, "removing"):
                     kept.unlink(missing_ok=True)
             return dataclasses.replace(settings, **tls_settings(folder))
-    raise UsageError(
-        Reason.CONFIG_INVALID,
+    raise invalid(
         f"tls_pool {settings.tls_pool}: all of its {len(folders)} certificates are taken by other "
-        "learners, or cannot be read; issue more, such as with `diloco certs fleet`",
+        "learners, or cannot be read; issue more, such as with `diloco certs fleet`"
     )
 
 

@@ -8,7 +8,7 @@ import numpy as np
 import torch
 
 from decoupled_diloco import memory
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import conflict
 
 _WORKER_MODULES: Final = ("torch.utils.data._utils.worker", "torchdata.stateful_dataloader.worker")
 
@@ -51,10 +51,9 @@ class BufferGuard:
     def check(self) -> None:
         """Raises ``UsageError`` if the buffers have been discarded since this guard was made."""
         if self._num_discards != _PROCESS.num_discards:
-            raise UsageError(
-                Reason.CONFIG_CONFLICT,
+            raise conflict(
                 "a DataLoader's worker does not have the learner's copies of the model; call the "
-                "learner from the training loop, and not from a dataset or collate_fn",
+                "learner from the training loop, and not from a dataset or collate_fn"
             )
 
 

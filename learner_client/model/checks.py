@@ -6,7 +6,7 @@ from typing import Final
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import Reason, UsageError, conflict
 from decoupled_diloco.layout import TensorSpec
 from decoupled_diloco.layout.parts import impossible
 from learner_client.model.devices import is_capturing
@@ -90,9 +90,8 @@ def check_not_capturing() -> None:
         UsageError: ``CONFIG_CONFLICT``.
     """
     if is_capturing():
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
+        raise conflict(
             "an inner step cannot end inside a CUDA graph, because a replay would neither count "
             "the step nor apply updates; capture only the forward and backward passes, and call "
-            "optimizer.step() and learner.step() outside the graph",
+            "optimizer.step() and learner.step() outside the graph"
         )

@@ -10,7 +10,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import UsageError, conflict
 from learner_client.model.inner_state import InnerState, OptimizerState
 from learner_client.model.parts import Model, parts_of
 from learner_client.model.placement import FlatRange, Placement, PlacementProvider
@@ -184,4 +184,4 @@ def _deepspeed_classes(value: object) -> set[str]:
 
 
 def _conflict(message: str) -> UsageError:
-    return UsageError(Reason.CONFIG_CONFLICT, message)
+    return conflict(message)

@@ -11,7 +11,7 @@ import torch
 from torch.optim import LBFGS, SGD, Adam, AdamW, Optimizer
 
 from decoupled_diloco.codecs.base import Payload
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import Reason, UsageError, invalid
 from learner_client.compat.prefixes import prefixes_in
 from learner_client.core.progress import note_progress
 from learner_client.model import safetensors_io, slots
@@ -461,4 +461,4 @@ def _mismatch(message: str) -> UsageError:
 
 
 def _unfit(message: str) -> UsageError:
-    return UsageError(Reason.CONFIG_INVALID, message)
+    return invalid(message)

@@ -14,7 +14,7 @@ import safetensors.torch
 import torch
 from torch import Tensor, nn
 
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import conflict, invalid
 from decoupled_diloco.storage.buffer_sets import (
     MAX_PAYLOAD_BYTES,
     BufferSet,
@@ -216,15 +216,14 @@ class ModuleBuffers:
         merged: set[str] = set()
         for pattern in patterns:
             if not (found := _matching(pattern, sizes)):
-                raise UsageError(Reason.CONFIG_INVALID, self._why_unmatched(pattern, list(sizes)))
+                raise invalid(self._why_unmatched(pattern, list(sizes)))
             merged.update(found)
         self.merged = tuple(sorted(merged))
         if unshared := sorted(merged.difference(self._shared(sizes))):
-            raise UsageError(
-                Reason.CONFIG_INVALID,
+            raise invalid(
                 f"merged_buffers has {some_of(unshared)}, but only dense, unsharded buffers of "
                 f"{MAX_PAYLOAD_BYTES >> 20} MiB in total can be merged; hold larger or sharded "
-                'state as frozen parameters, and pass frozen_weights="shared"',
+                'state as frozen parameters, and pass frozen_weights="shared"'
             )
         self.merged = tuple(sorted(merged | {*self._statistics} & {*self._shared(sizes)}))
 
@@ -333,9 +332,7 @@ def buffers_of(parameters: object, merged: str | Collection[str] = ()) -> Module
         buffers.merge([merged] if isinstance(merged, str) else merged)
         return buffers
     if merged:
-        raise UsageError(
-            Reason.CONFIG_CONFLICT, "merged_buffers needs an nn.Module as the model; leave it out"
-        )
+        raise conflict("merged_buffers needs an nn.Module as the model; leave it out")
     return None
 
 

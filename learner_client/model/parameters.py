@@ -10,7 +10,7 @@ import torch
 from torch import nn
 from torch.optim import Optimizer
 
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import invalid
 from decoupled_diloco.layout import Fragment, Layout, Piece, Role, TensorSpec
 from decoupled_diloco.layout.parts import impossible
 from decoupled_diloco.rpc.frozen import FrozenTensor
@@ -153,14 +153,9 @@ class ModuleParameters:
         frozen_weights = frozen_weights or "auto"
         if frozen_weights not in frozen.FROZEN_MODES:
             modes = ", ".join(frozen.FROZEN_MODES)
-            raise UsageError(
-                Reason.CONFIG_INVALID, f"frozen_weights is {frozen_weights!r}; one of {modes}"
-            )
+            raise invalid(f"frozen_weights is {frozen_weights!r}; one of {modes}")
         if isinstance(check_updates, str) and check_updates != "strict":
-            raise UsageError(
-                Reason.CONFIG_INVALID,
-                f'check_updates is {check_updates!r}; pass True, False or "strict"',
-            )
+            raise invalid(f'check_updates is {check_updates!r}; pass True, False or "strict"')
         names: dict[nn.Parameter, list[str]] = {}
         for name, parameter in model.named_parameters(remove_duplicate=False):
             names.setdefault(parameter, []).append(plain_name(name))
@@ -392,10 +387,9 @@ def _embeddings(
     known = {whole_name(name) for names in trainable.values() for name in names}
     for name in embedding_names:
         if plain_name(name) not in known:
-            raise UsageError(
-                Reason.CONFIG_INVALID,
+            raise invalid(
                 f"embedding_names has {name!r}, which is not a trainable parameter of the model; "
-                "the names are those of model.named_parameters()",
+                "the names are those of model.named_parameters()"
             )
     given = set(map(plain_name, embedding_names))
     return {x for x, names in trainable.items() if not given.isdisjoint(map(whole_name, names))}

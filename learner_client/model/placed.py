@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 
 from torch import Tensor, nn
 
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import invalid
 from learner_client.model.boxes import Box
 from learner_client.model.module_buffers import persistent_buffers
 from learner_client.model.parameters import plain_name
@@ -134,10 +134,9 @@ class PlacedModel(Parts):
 
     def _add(self, part: nn.Module, name: str, parameter: nn.Parameter, given: object) -> None:
         if not isinstance(given, Placement):
-            raise UsageError(
-                Reason.CONFIG_INVALID,
+            raise invalid(
                 f"placement gives a {type(given).__name__} for {name!r}; return a Placement, or "
-                "None for a DTensor or a replica",
+                "None for a DTensor or a replica"
             )
         prefix, _, last = name.rpartition(".")
         if given.name.rpartition(".")[2] == last:

@@ -19,7 +19,7 @@ import safetensors.torch
 import torch
 
 from decoupled_diloco.codecs.base import Payload
-from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.errors import DilocoError, Reason, invalid
 from learner_client.model.handles import Handle
 
 _LENGTH_BYTES: Final = 8
@@ -110,11 +110,10 @@ def header_of(specs: Sequence[Spec], metadata: Mapping[str, str]) -> bytes:
     text = json.dumps(header, separators=(",", ":")).encode()
     text += b" " * (-len(text) % 8)
     if len(text) > _MAX_HEADER_BYTES:
-        raise UsageError(
-            Reason.CONFIG_INVALID,
+        raise invalid(
             f"listing {len(specs):,} tensors takes {len(text):,} bytes, and the limit of a "
             f"safetensors file is {_MAX_HEADER_BYTES:,}; shorten the parameters' names, or stack "
-            "those of one shape into one parameter",
+            "those of one shape into one parameter"
         )
     return len(text).to_bytes(_LENGTH_BYTES, "little") + text
 

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import invalid
 from learner_client.model.devices import DeviceOrder
 from learner_client.model.optimizers import Slots
 from learner_client.model.tensors import local_tensor
@@ -58,10 +58,9 @@ def flatten(slots: Slots, stepped: Stepped) -> tuple[dict[str, Tensor], Forms]:
             add(key, list(value.values()))
             forms[key] = {"dict": list(value)}
         else:
-            raise UsageError(
-                Reason.CONFIG_INVALID,
+            raise invalid(
                 f"the optimizer keeps a {type(value).__name__} as {key}, which only a pickle could "
-                "hold; pass an inner_state of your own",
+                "hold; pass an inner_state of your own"
             )
 
     for key, value in slots.items():

@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import Reason, invalid
 from learner_client.model.devices import LateCopy
 from learner_client.model.optimizers import MASTER_GROUPS, layers_of
 from learner_client.model.tensors import is_encoded, local_tensor, sample_of
@@ -211,11 +211,10 @@ class WeightCopies:
     def _from_adapter(self, parameter: Tensor) -> Iterator[tuple[Tensor, bool]]:
         for index, copy in enumerate(adapted_copies(self.adapter, parameter)):
             if not fits(copy, parameter):
-                raise UsageError(
-                    Reason.CONFIG_INVALID,
+                raise invalid(
                     f"weight_copies gives a {copy.dtype} tensor of shape {tuple(copy.shape)} for a "
                     f"parameter of shape {tuple(parameter.shape)}; return a floating-point view "
-                    "of just that parameter's weights",
+                    "of just that parameter's weights"
                 )
             yield copy, index == 0 and is_more_precise(copy, parameter)
 

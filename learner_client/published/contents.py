@@ -10,7 +10,7 @@ from typing import Any, Final, Literal
 
 import torch
 
-from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.errors import DilocoError, Reason, conflict
 from learner_client.errors import some_of
 from learner_client.model.export_names import ExportNames
 from learner_client.model.pretrained_files import CONFIG_FILE, TOKENIZER_FILES, unpack
@@ -70,9 +70,8 @@ def contents_of(
             _add_files(forms, described, as_float32=as_float32)
     if not forms:
         why = described.adapter_problem or "it trains none, or was begun by an earlier release"
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
-            f"the run has no PEFT adapter ({why}); leave out --names, or {_THROUGH_THE_MODEL}",
+        raise conflict(
+            f"the run has no PEFT adapter ({why}); leave out --names, or {_THROUGH_THE_MODEL}"
         )
     return forms
 

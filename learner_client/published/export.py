@@ -9,7 +9,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import UsageError, conflict
 from decoupled_diloco.files import fsync_path, make_private_folder, storage_errors
 from decoupled_diloco.storage import locations, objects
 from decoupled_diloco.storage.locations import Location
@@ -101,8 +101,7 @@ def _check_folder(folder: Location, model: PublishedModel, files: Mapping[str, b
 
 def occupied(path: Location) -> UsageError:
     """Returns the error for another model's file in the folder of an export."""
-    return UsageError(
-        Reason.CONFIG_CONFLICT,
+    return conflict(
         f"{path} is not from an export of this run; export into another directory, or remove that "
         "model first",
         path=path,

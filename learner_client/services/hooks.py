@@ -7,7 +7,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import UsageError, conflict, invalid
 from learner_client.model.inner_state import InnerState, OptimizerState
 from learner_client.model.optimizers import hookable_layers
 from learner_client.model.weight_copies import WeightCopiesAdapter
@@ -60,9 +60,7 @@ class StepHooks:
             self.weight_copies = state.weight_copies if weight_copies is None else weight_copies
         self._tokens = tokens_per_step or 0
         if not callable(self._tokens) and self._tokens < 0:
-            raise UsageError(
-                Reason.CONFIG_INVALID, f"tokens_per_step is {self._tokens}; at least 0"
-            )
+            raise invalid(f"tokens_per_step is {self._tokens}; at least 0")
         self._handles: list[RemovableHandle] = []
         self._num_groups = 0
         self._stepping: int | None = None
@@ -114,4 +112,4 @@ class StepHooks:
 
 
 def _conflict(message: str) -> UsageError:
-    return UsageError(Reason.CONFIG_CONFLICT, message)
+    return conflict(message)

@@ -28,7 +28,7 @@ import torch
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler, OneCycleLR
 
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import conflict
 from decoupled_diloco.values.endings import RunProgress
 from learner_client.checkpoint.schedulers import apply_rates, parts_of, plain_scheduler
 from learner_client.data.record import EncodedPosition, Record
@@ -369,11 +369,10 @@ class OwnSchedule:
             return
         is_close = math.isclose(rate, previous.rate, rel_tol=_RATE_TOLERANCE)
         if rate == previous.first_rate and not is_close:
-            raise UsageError(
-                Reason.CONFIG_CONFLICT,
+            raise conflict(
                 f"the learning rate was {previous.rate:.3g} before the restart and has begun again "
                 f"at {rate:.3g}; compute it from learner.progress instead of a counter of the "
-                "script, or use a scheduler of torch.optim",
+                "script, or use a scheduler of torch.optim"
             )
 
 

@@ -26,7 +26,7 @@ from typing import Any, Final, cast
 import torch
 from torch import Tensor, nn
 
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import invalid
 from decoupled_diloco.settings import RunSettings
 from learner_client.data.cursor import Cursor, LeasedCursor, empty_loader_error, nested_parts
 from learner_client.data.dividing import DividedCursor, Divider, Fleet, is_map_style
@@ -157,7 +157,7 @@ class Passes:
             UsageError: ``CONFIG_INVALID`` unless ``epochs`` is a finite number above 0.
         """
         if epochs is not None and not (hasattr(epochs, "__float__") and 0 < epochs < math.inf):
-            raise UsageError(Reason.CONFIG_INVALID, f"epochs is {epochs!r}; give a number above 0")
+            raise invalid(f"epochs is {epochs!r}; give a number above 0")
         call = Call(self, loader, 0.0 if run.has_end else float(epochs or run.epochs), shuffle_seed)
         may_lease = run.data_mode == "leases"
         if may_lease and (sampler := find_fleet_sampler(loader)) is not None and not start:

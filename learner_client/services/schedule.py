@@ -8,7 +8,7 @@ from typing import Any, Final, SupportsFloat
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import ChainedScheduler, LRScheduler, ReduceLROnPlateau
 
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import UsageError, conflict, invalid
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.endings import OWN_SCHEDULE_ADVICE, RunProgress
 from learner_client.checkpoint.schedulers import (
@@ -57,16 +57,14 @@ class GlobalSchedule:
         for each in self._schedulers:
             is_chain = isinstance(each, ChainedScheduler) and can_follow(each)
             if isinstance(each, ReduceLROnPlateau) or not (is_chain or hasattr(each, "last_epoch")):
-                raise UsageError(
-                    Reason.CONFIG_INVALID,
+                raise invalid(
                     f"{type(each).__name__} cannot follow the global step; give a scheduler that "
-                    "counts its steps and needs no metric",
+                    "counts its steps and needs no metric"
                 )
         is_count = isinstance(num_steps, SupportsFloat) and 1 <= float(num_steps) < math.inf
         if num_steps is not None and not (self._schedulers and is_count):
-            raise UsageError(
-                Reason.CONFIG_INVALID,
-                f"scheduler_steps is {num_steps!r}; give a number of at least 1, and a scheduler",
+            raise invalid(
+                f"scheduler_steps is {num_steps!r}; give a number of at least 1, and a scheduler"
             )
         self._num_steps = num_steps
         self._created: list[tuple[LRScheduler, dict[str, Any]]] = []
@@ -233,4 +231,4 @@ class GlobalSchedule:
 
 
 def _conflict(message: str) -> UsageError:
-    return UsageError(Reason.CONFIG_CONFLICT, message)
+    return conflict(message)

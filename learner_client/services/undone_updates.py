@@ -13,7 +13,7 @@ from typing import Final
 import torch
 from torch import Tensor
 
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import conflict
 from learner_client.model.devices import LateCopy
 from learner_client.model.parameters import ModuleParameters
 from learner_client.model.regions import Regions, WeightObserver
@@ -160,8 +160,7 @@ class SurvivalCheck:
         self._pause_steps = 0 if self._streaks else min(self._pause_steps + 1, _MAX_PAUSE_STEPS)
         self._steps_to_next_check = self._pause_steps
         if streak and streak.length >= _MAX_UNDONE and streak.num_proofs >= _MIN_PROOFS:
-            raise UsageError(
-                Reason.CONFIG_CONFLICT,
+            raise conflict(
                 f"the training step undid {_MAX_UNDONE} updates of {probe.name!r} in a row, so "
                 "this learner does not train with the fleet. The optimizer or the loop keeps its "
                 "own copy of the weights: give the Learner the optimizer, or name the copies with "

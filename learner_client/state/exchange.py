@@ -25,7 +25,7 @@ from collections import Counter
 from collections.abc import Callable, Container, Mapping
 from typing import Any
 
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import Reason, conflict
 from decoupled_diloco.layout import Layout
 from decoupled_diloco.layout.in_flight import most_retained
 from decoupled_diloco.values.endings import RunProgress
@@ -33,12 +33,7 @@ from decoupled_diloco.values.versions import Version
 from learner_client.checkpoint.tracing import Tracer
 from learner_client.compat.prefixes import NO_PREFIXES, Prefixes
 from learner_client.core.connection import Change, State
-from learner_client.core.learner_core import (
-    LearnerCore,
-    PendingUpdates,
-    PullRequest,
-    Stamp,
-)
+from learner_client.core.learner_core import LearnerCore, PendingUpdates, PullRequest, Stamp
 from learner_client.core.reports import Signals, StepReport
 from learner_client.data.leases.values import LeaseProgress
 from learner_client.model.handles import Capture, Kept, Published, PushWork
@@ -108,9 +103,8 @@ class Exchange:
     def grant(self) -> Grant:
         """The response to the newest join. Raises ``CONFIG_CONFLICT`` before the first."""
         if self.last_grant is None:
-            raise UsageError(
-                Reason.CONFIG_CONFLICT,
-                "the learner has not joined; enter it first, and call this inside 'with learner:'",
+            raise conflict(
+                "the learner has not joined; enter it first, and call this inside 'with learner:'"
             )
         return self.last_grant
 

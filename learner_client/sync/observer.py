@@ -24,9 +24,7 @@ from decoupled_diloco.compat.wire import with_flags
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Layout
 from decoupled_diloco.rpc.range_updates import RangeUpdate, range_request
-from decoupled_diloco.rpc.stripes import (
-    is_stripe_lost,
-)
+from decoupled_diloco.rpc.stripes import is_stripe_lost
 from decoupled_diloco.rpc.wire import held_from, held_to, malformed, version_from
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.tasks import cancel, ends_within, guarded

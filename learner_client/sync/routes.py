@@ -21,11 +21,7 @@ from typing import Final
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import MAX_SHARDS, Range
 from decoupled_diloco.rpc.range_updates import RangeUpdate
-from decoupled_diloco.rpc.stripes import (
-    MAX_CONNECTIONS,
-    MAX_STRIPES,
-    is_stripe_lost,
-)
+from decoupled_diloco.rpc.stripes import MAX_CONNECTIONS, MAX_STRIPES, is_stripe_lost
 from decoupled_diloco.tasks import cancel, while_reachable
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from learner_client.core.progress import ProgressMeter

@@ -32,7 +32,7 @@ from typing import Final
 
 from torch import Tensor
 
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import Reason, UsageError, conflict, invalid
 from decoupled_diloco.layout import Fragment
 from decoupled_diloco.storage import objects
 from decoupled_diloco.storage.locations import Location
@@ -103,9 +103,8 @@ class StateManager:
             directory = client.snapshots
         _check_options(options, self._recover, registry)
         if (directory and not (training_state or can_save)) or (training_state and not directory):
-            raise UsageError(
-                Reason.CONFIG_CONFLICT,
-                "give snapshots together with the optimizer, inner_state or training_state",
+            raise conflict(
+                "give snapshots together with the optimizer, inner_state or training_state"
             )
         self._learner_id = learner_id = exchange.learner_id
         self._exchange = exchange
@@ -646,19 +645,17 @@ def _check_options(options: LearnerOptions, recover: str, registry: Registry | N
     can_save = registry is not None and registry.can_save
     for name in () if can_save else ("checkpoints", "resume_from", "stateful"):
         if getattr(options, name):
-            raise UsageError(
-                Reason.CONFIG_CONFLICT,
+            raise conflict(
                 f"{name} needs an nn.Module and its optimizer; pass the optimizer, or "
-                "inner_state=OptimizerState(model, optimizer)",
+                "inner_state=OptimizerState(model, optimizer)"
             )
     if recover not in RECOVER_MODES:
         modes = ", ".join(RECOVER_MODES)
-        raise UsageError(Reason.CONFIG_INVALID, f"recover is {recover!r}; one of {modes}")
+        raise invalid(f"recover is {recover!r}; one of {modes}")
     if recover != "params" and registry is None:
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
+        raise conflict(
             f"recover={recover!r} needs an inner state; give "
-            "inner_state=OptimizerState(model, optimizer)",
+            "inner_state=OptimizerState(model, optimizer)"
         )
     for location in (options.client.checkpoints, options.client.resume_from):
         if isinstance(location, Url):

@@ -14,15 +14,9 @@ from typing import Final
 from decoupled_diloco.codecs import Payload
 from decoupled_diloco.errors import DilocoError
 from decoupled_diloco.fault_points import FaultPoint, crosses_half, reach
-from decoupled_diloco.rpc.extra_connections import (
-    ExtraConnection,
-    extra_connections,
-)
+from decoupled_diloco.rpc.extra_connections import ExtraConnection, extra_connections
 from decoupled_diloco.rpc.raw_chunks import raw_message
-from decoupled_diloco.rpc.stripes import (
-    STRIPE_CHUNK_BYTES,
-    new_transfer_id,
-)
+from decoupled_diloco.rpc.stripes import STRIPE_CHUNK_BYTES, new_transfer_id
 from decoupled_diloco.tasks import cancel
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from learner_client.sync.uplink import Upload

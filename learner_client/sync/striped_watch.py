@@ -12,10 +12,7 @@ from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from typing import Final
 
-from decoupled_diloco.rpc.extra_connections import (
-    DownloadStripes,
-    extra_connections,
-)
+from decoupled_diloco.rpc.extra_connections import DownloadStripes, extra_connections
 from decoupled_diloco.rpc.stripes import MAX_STRIPES
 from decoupled_diloco.rpc.wire import malformed
 from decoupled_diloco.v1 import synchronizer_pb2 as pb

@@ -25,7 +25,7 @@ import numpy.typing as npt
 
 from decoupled_diloco import presence
 from decoupled_diloco.config.tables import from_table
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import Reason, UsageError, conflict
 from decoupled_diloco.files import fsync_path, storage_errors
 from decoupled_diloco.text import without_credentials
 from learner_client.train.python_docs import python_docs
@@ -207,10 +207,9 @@ def new_corpus(destination: Path) -> Iterator[Path]:
     with storage_errors(destination, "writing"):
         is_empty = presence.is_dir(destination) and not any(destination.iterdir())
         if presence.exists(destination) and not is_empty:
-            raise UsageError(
-                Reason.CONFIG_CONFLICT,
+            raise conflict(
                 f"{destination} already exists; a corpus is written once: open it, "
-                "or choose another folder",
+                "or choose another folder"
             )
         destination.parent.mkdir(parents=True, exist_ok=True)
         building = destination.with_name(f".{destination.name}.new")
@@ -234,10 +233,9 @@ def _tokenizer_for(tasks: Sequence[Task], tokenizer: Tokenizer) -> Tokenizer | N
     if not with_ids or tokenizer.name != BYTES:
         return tokenizer
     if len(with_ids) < len(listed_files):
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
+        raise conflict(
             f"{with_ids[0]} holds token ids and other sources hold text; give the --tokenizer "
-            "that wrote the ids, so that both use one vocabulary",
+            "that wrote the ids, so that both use one vocabulary"
         )
     return None
 

@@ -22,7 +22,7 @@ import numpy.typing as npt
 import torch
 from torch import Tensor
 
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import Reason, UsageError, conflict, invalid
 from learner_client.data.leased_data import LeasedData
 from learner_client.data.order import SampleOrder
 from learner_client.train.corpus import Corpus, ImageShape, Tokens
@@ -62,9 +62,7 @@ class ShardedBatches:
     def __post_init__(self) -> None:
         if not 0 <= self.shard < self.num_shards:
             known = f"the run has data shards 0 to {self.num_shards - 1}"
-            raise UsageError(
-                Reason.CONFIG_INVALID, f"data shard {self.shard} does not exist: {known}"
-            )
+            raise invalid(f"data shard {self.shard} does not exist: {known}")
         num_all = self.corpus.info.num_samples(self.sequence_length)
         if num_all < self.num_shards * self.batch_size:
             raise UsageError(Reason.DATA_EMPTY, self._describe_shortage(num_all))
@@ -125,10 +123,9 @@ def leased_batches(
     num_all = corpus.info.num_samples(length)
     if data_length not in (0, num_all):
         what = "images" if corpus.info.images else f"sequences of {length} tokens"
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
+        raise conflict(
             f"data_length is {data_length}, but the corpus has {num_all} {what}; "
-            f"start the synchronizer with --data-length {num_all}",
+            f"start the synchronizer with --data-length {num_all}"
         )
     data.ignores_epochs = True
     declared = 0 if data_length else num_all

@@ -2,7 +2,7 @@
 
 import torch
 
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import Reason, UsageError, invalid
 from learner_client.model.devices import accelerator_type, has_streams, pinned_vector
 
 
@@ -24,14 +24,9 @@ def resolve_device(name: str, learner_index: int = 0) -> torch.device:
     try:
         device = torch.device(name)
     except RuntimeError as error:
-        raise UsageError(
-            Reason.CONFIG_INVALID, f"'{name}' is not a device; use auto, cpu, cuda or cuda:0"
-        ) from error
+        raise invalid(f"'{name}' is not a device; use auto, cpu, cuda or cuda:0") from error
     if device.type not in {"cpu", "cuda", accelerator_type()}:
-        raise UsageError(
-            Reason.CONFIG_INVALID,
-            f"device '{name}' is not supported; use auto, cpu, cuda or cuda:0",
-        )
+        raise invalid(f"device '{name}' is not supported; use auto, cpu, cuda or cuda:0")
     if device.type == "cpu":
         return torch.device("cpu")
     num_gpus = _count(device.type)

@@ -20,7 +20,7 @@ import torch
 
 from decoupled_diloco import presence
 from decoupled_diloco.config.tables import from_table
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import Reason, UsageError, invalid
 from decoupled_diloco.files import make_private_folder, storage_errors, write_atomically, write_file
 from decoupled_diloco.storage import objects
 from decoupled_diloco.values.urls import Url
@@ -254,10 +254,9 @@ def _read_section(path: Path) -> _Section:
 
 
 def _foreign(path: Path) -> UsageError:
-    return UsageError(
-        Reason.CONFIG_INVALID,
+    return invalid(
         f"{path} was not written by this version of diloco (section '{_SECTION}', format "
-        f"{FORMAT_VERSION}, is missing or damaged); give the model folder of a finished run",
+        f"{FORMAT_VERSION}, is missing or damaged); give the model folder of a finished run"
     )
 
 

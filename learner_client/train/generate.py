@@ -8,7 +8,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import conflict, invalid
 from learner_client.train.export import load_model
 from learner_client.train.model import Model, evaluating
 from learner_client.train.tokenizer import TokenArray
@@ -40,19 +40,18 @@ def generate(
     ids = [int(token) for token in prompt]
     vocab_size = model.config.vocab_size
     if not ids:
-        raise UsageError(Reason.CONFIG_INVALID, "the prompt is empty; give at least one character")
+        raise invalid("the prompt is empty; give at least one character")
     if not all(0 <= token < vocab_size for token in ids):
-        raise UsageError(
-            Reason.CONFIG_INVALID,
+        raise invalid(
             f"the prompt has tokens outside of the model's vocabulary of {vocab_size}; "
-            "use the tokenizer that is saved beside the model",
+            "use the tokenizer that is saved beside the model"
         )
     numbers = {"max_new_tokens": max_new_tokens, "temperature": temperature, "top_k": top_k}
     for name, number in numbers.items():
         if not 0 <= number < math.inf:
-            raise UsageError(Reason.CONFIG_INVALID, f"{name} is {number}; it must be at least 0")
+            raise invalid(f"{name} is {number}; it must be at least 0")
     if not 0 <= seed < 1 << 63:
-        raise UsageError(Reason.CONFIG_INVALID, f"seed is {seed}; it must be from 0 to 2^63 - 1")
+        raise invalid(f"seed is {seed}; it must be from 0 to 2^63 - 1")
     with evaluating(model) as device:
         generator = torch.Generator(device).manual_seed(seed)
         for _ in range(max_new_tokens):
@@ -83,15 +82,13 @@ def sample_text(folder: Path, prompt: str, **sampling: Any) -> str:  # noqa: ANN
     torch.set_num_threads(1)
     loaded = load_model(folder)
     if loaded.config.images:
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
+        raise conflict(
             f"the model in {folder} classifies images and writes no text; its accuracy is "
-            "in the run's report, and docs/models.md shows how to use it",
+            "in the run's report, and docs/models.md shows how to use it"
         )
     if (tokenizer := loaded.tokenizer) is None:
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
+        raise conflict(
             f"the model in {folder} was trained on token ids without a tokenizer; give "
-            "--tokenizer when you train on token shards",
+            "--tokenizer when you train on token shards"
         )
     return prompt + tokenizer.decode(generate(loaded.model, tokenizer.encode(prompt), **sampling))

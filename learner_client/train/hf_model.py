@@ -10,7 +10,7 @@ from typing import Any, Final, Self
 import torch
 from torch import Tensor, nn
 
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import UsageError, invalid
 from learner_client.errors import import_extra, some_of
 from learner_client.train.hub import read_object
 from learner_client.train.model_config import CONFIG_FILE, Architecture
@@ -161,4 +161,4 @@ def _library_errors(path: Path) -> Iterator[None]:
 
 
 def _unusable(path: Path, why: str) -> UsageError:
-    return UsageError(Reason.CONFIG_INVALID, f"the model {path} cannot be used: {why}", path=path)
+    return invalid(f"the model {path} cannot be used: {why}", path=path)

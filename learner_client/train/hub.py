@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from decoupled_diloco import presence
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import UsageError, invalid
 
 _HUB_NAME: Final = re.compile(r"\w[\w.-]*(/\w[\w.-]*)?")
 _HUB_PAGE: Final = re.compile(r"^(?:https://)?(?:huggingface|hf)\.co/(.+?)(?:/tree/main)?/?$")
@@ -74,12 +74,10 @@ def read_object(path: Path) -> dict[str, Any]:
         if not isinstance(values, dict):
             raise ValueError("it is not a JSON object")  # noqa: TRY004 - reported like bad syntax
     except (OSError, ValueError, RecursionError) as error:
-        raise UsageError(
-            Reason.CONFIG_INVALID, f"{path} cannot be read: {error}; restore the file", path=path
-        ) from error
+        raise invalid(f"{path} cannot be read: {error}; restore the file", path=path) from error
     return values
 
 
 def invalid_source(setting: str, source: str, why: str) -> UsageError:
     """Returns CONFIG_INVALID for a model or tokenizer that cannot be used."""
-    return UsageError(Reason.CONFIG_INVALID, f"{setting} {source} {why}", key=setting)
+    return invalid(f"{setting} {source} {why}", key=setting)

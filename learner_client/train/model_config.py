@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any, ClassVar, Final
 
 from decoupled_diloco import presence
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import UsageError, conflict, invalid
 from learner_client.train.corpus import CorpusInfo, ImageShape
 from learner_client.train.hub import read_object
 from learner_client.train.settings import Preset, TrainSettings, preset_named
@@ -123,10 +123,9 @@ def model_for(trainer: TrainSettings, corpus: CorpusInfo, data: Path) -> ModelCo
     path = data / MODEL_FOLDER / ORIGIN_FILE
     origin = read_object(path) if presence.is_file(path) else {}
     if (origin.get("model"), origin.get("init_from")) != (trainer.model, trainer.init_from):
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
+        raise conflict(
             f"{data} was not prepared for the model {trainer.architecture}; a run keeps its model: "
-            "begin a new run, or copy the run's whole data folder here",
+            "begin a new run, or copy the run's whole data folder here"
         )
     check_length(trainer, origin.get("max_positions"))
     return Architecture(
@@ -140,10 +139,9 @@ def model_for(trainer: TrainSettings, corpus: CorpusInfo, data: Path) -> ModelCo
 def check_length(trainer: TrainSettings, max_positions: int | None) -> None:
     """Raises UsageError (CONFIG_CONFLICT) if the sequences are too long for the model."""
     if max_positions and 0 < max_positions < trainer.sequence_length:
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
+        raise conflict(
             f"sequence_length is {trainer.sequence_length}, but {trainer.architecture} has only "
-            f"{max_positions} positions; lower --sequence-length",
+            f"{max_positions} positions; lower --sequence-length"
         )
 
 
@@ -162,6 +160,4 @@ def config_for(trainer: TrainSettings, corpus: CorpusInfo) -> ModelConfig:
 
 
 def _invalid(why: str) -> UsageError:
-    return UsageError(
-        Reason.CONFIG_INVALID, f"model configuration: {why}; use a preset or correct the value"
-    )
+    return invalid(f"model configuration: {why}; use a preset or correct the value")

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from decoupled_diloco import presence
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import conflict
 from learner_client.train.corpus import CorpusInfo
 from learner_client.train.hub import find_files, invalid_source, read_object
 from learner_client.train.model_config import (
@@ -61,10 +61,9 @@ class ModelSource:
         """Raises UsageError (CONFIG_CONFLICT) if the initial weights lack some token ids."""
         trainer = self._trainer
         if trainer.init_from and vocab_size > self._text.vocab_size:
-            raise UsageError(
-                Reason.CONFIG_CONFLICT,
+            raise conflict(
                 f"the data has {vocab_size:,} token ids, but {trainer.init_from} has embeddings "
-                f"for {self._text.vocab_size:,}; use the model's own tokenizer",
+                f"for {self._text.vocab_size:,}; use the model's own tokenizer"
             )
 
     @property

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import UsageError, conflict
 from decoupled_diloco.text import without_credentials
 from learner_client.train.corpus import (
     INDEXED,
@@ -22,11 +22,7 @@ from learner_client.train.corpus import (
 from learner_client.train.images import write_image_corpus
 from learner_client.train.model_source import ModelSource
 from learner_client.train.settings import TrainSettings, preset_named
-from learner_client.train.sources.streams import (
-    FIRST_CONTACT_S,
-    DataFile,
-    is_http,
-)
+from learner_client.train.sources.streams import FIRST_CONTACT_S, DataFile, is_http
 from learner_client.train.sources.summary import SUMMARY_FILE
 from learner_client.train.tokenizer import (
     BYTES,
@@ -58,10 +54,7 @@ def write_corpus_for(
     has_images = bool(preset_named(trainer.preset).patches_per_side)
     for name in ("data_weights", "held_out_data"):
         if options.get(name) and (prepared or has_images):
-            raise UsageError(
-                Reason.CONFIG_CONFLICT,
-                f"{name} does not apply to images or to a prepared corpus; leave it out",
-            )
+            raise conflict(f"{name} does not apply to images or to a prepared corpus; leave it out")
     if has_images and not prepared:
         return write_image_corpus(sources, destination)
     model = ModelSource(trainer) if trainer.architecture else None
@@ -105,9 +98,8 @@ def adopt_corpus(
     """
     name = without_credentials(source)
     if tokenizer.name not in {BYTES, info.tokenizer}:
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
-            f"corpus {name} was not prepared with this run's tokenizer; give the same --tokenizer",
+        raise conflict(
+            f"corpus {name} was not prepared with this run's tokenizer; give the same --tokenizer"
         )
     info = dataclasses.replace(info, sources=(name,))
     with new_corpus(destination) as building:

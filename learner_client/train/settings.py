@@ -12,7 +12,7 @@ import msgspec
 
 from decoupled_diloco.config.fields import Group, check_limits, choice, setting
 from decoupled_diloco.config.tables import from_table
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import conflict, invalid
 from learner_client.train.tokenizer import BYTES
 
 MAX_BAD_FRACTION: Final = 0.01
@@ -92,9 +92,8 @@ def preset_named(name: str) -> Preset:
     if name not in PRESETS:
         near = difflib.get_close_matches(name, PRESETS, n=1)
         hint = f"; did you mean '{near[0]}'?" if near else ""
-        raise UsageError(
-            Reason.CONFIG_INVALID,
-            f"there is no model preset '{name}': choose one of {', '.join(PRESETS)}{hint}",
+        raise invalid(
+            f"there is no model preset '{name}': choose one of {', '.join(PRESETS)}{hint}"
         )
     return PRESETS[name]
 
@@ -177,22 +176,18 @@ class TrainSettings:
         preset_named(self.preset)
         check_limits(self)
         if self.learning_rate == 0.0:
-            raise UsageError(
-                Reason.CONFIG_INVALID, "learning_rate is 0.0; it must be a number above 0"
-            )
+            raise invalid("learning_rate is 0.0; it must be a number above 0")
         if not self.tokenizer:
             wanted = f"'{BYTES}', a name on the Hugging Face hub or a path"
-            raise UsageError(Reason.CONFIG_INVALID, f"tokenizer is ''; it must be {wanted}")
+            raise invalid(f"tokenizer is ''; it must be {wanted}")
         if self.architecture and self.preset != TrainSettings().preset:
-            raise UsageError(
-                Reason.CONFIG_CONFLICT,
-                f"preset {self.preset} and {self.architecture} are both given; choose one",
+            raise conflict(
+                f"preset {self.preset} and {self.architecture} are both given; choose one"
             )
         if self.warmup_steps >= self.total_global_steps:
-            raise UsageError(
-                Reason.CONFIG_CONFLICT,
+            raise conflict(
                 f"warmup_steps {self.warmup_steps} must be below total_global_steps "
-                f"{self.total_global_steps}: shorten the warm-up or lengthen the run",
+                f"{self.total_global_steps}: shorten the warm-up or lengthen the run"
             )
 
     @property
@@ -235,9 +230,7 @@ class TrainSettings:
         try:
             values = msgspec.json.decode(text, type=dict[str, Any])
         except (msgspec.DecodeError, RecursionError) as error:
-            raise UsageError(
-                Reason.CONFIG_INVALID, f"training settings are not a JSON object: {error}"
-            ) from error
+            raise invalid(f"training settings are not a JSON object: {error}") from error
         return cls.from_mapping(values)
 
     @classmethod

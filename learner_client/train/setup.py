@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 from pathlib import Path
 
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import conflict
 from decoupled_diloco.settings import RunSettings
 from learner_client.train.corpus import Corpus, open_corpus
 from learner_client.train.data import ShardedBatches
@@ -47,10 +47,9 @@ def setup_of(run: RunSettings, data: Path, cache_mb: float = CACHE_MB) -> Setup:
             DATA_MISMATCH for the corpus.
     """
     if not run.trainer_json:
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
+        raise conflict(
             f"run {run.run_id!r} serves no trainer settings: it is for a training loop of your "
-            "own; start the synchronizer with --trainer-json-file for the shipped trainer",
+            "own; start the synchronizer with --trainer-json-file for the shipped trainer"
         )
     trainer = TrainSettings.from_json(run.trainer_json)
     corpus = open_corpus(data, trainer.corpus_hash or None, cache_mb=cache_mb)

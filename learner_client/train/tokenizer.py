@@ -11,7 +11,7 @@ import numpy as np
 import numpy.typing as npt
 
 from decoupled_diloco import presence
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import Reason, UsageError, invalid
 from learner_client.errors import import_extra
 from learner_client.train.hub import find_files, invalid_source, read_object
 
@@ -112,10 +112,9 @@ class HFTokenizer:
         try:
             content = path.read_bytes()
         except OSError as error:
-            raise UsageError(
-                Reason.CONFIG_INVALID,
+            raise invalid(
                 f"tokenizer file {path} cannot be read ({error.strerror}); "
-                f"give a folder, a name on the Hugging Face hub, a tokenizer.json, or '{BYTES}'",
+                f"give a folder, a name on the Hugging Face hub, a tokenizer.json, or '{BYTES}'"
             ) from error
         self._content = content
         self._tokenizer = _parse(path, content)
@@ -189,10 +188,7 @@ def _parse(path: Path, content: bytes) -> Any:  # noqa: ANN401 - a class of an o
         # From tokenizers 1.0 on, only a compiled tokenizer encodes.
         return tokenizer.compile() if hasattr(tokenizer, "compile") else tokenizer
     except Exception as error:  # the library raises bare Exception and ValueError
-        raise UsageError(
-            Reason.CONFIG_INVALID,
-            f"{path} is not a Hugging Face tokenizer.json: {error}",
-        ) from error
+        raise invalid(f"{path} is not a Hugging Face tokenizer.json: {error}") from error
 
 
 def build_tokenizer(setting: str) -> Tokenizer:

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 from decoupled_diloco import machine
 from decoupled_diloco.config.fields import with_unit
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import conflict
 from decoupled_diloco.layout import MAX_SHARDS, Layout
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.urls import Url
@@ -83,7 +83,7 @@ def check_capacity(
         )
         if is_fatal:
             logger.error("the run cannot begin: %s", text)
-            raise UsageError(Reason.CONFIG_CONFLICT, text)
+            raise conflict(text)
         logger.warning("%s", text)
     snapshot_bytes = costs.state_bytes(run) * layout.num_parameters
     if shards and not isinstance(snapshots, Url) and own.disk < snapshot_bytes:

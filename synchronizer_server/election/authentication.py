@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, Literal
 
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import conflict, invalid
 from decoupled_diloco.rpc.claims import Claim, is_signature, sign
 from decoupled_diloco.v1 import admin_pb2
 
@@ -106,20 +106,16 @@ def read_key(path: Path | None) -> bytes:
         UsageError: CONFIG_CONFLICT without a path, CONFIG_INVALID for an unreadable or short key.
     """
     if path is None:
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
+        raise conflict(
             "peers are given but no key_file: leadership claims must be signed; give every "
-            "synchronizer of the run the same file with a secret, such as `openssl rand -hex 32`",
+            "synchronizer of the run the same file with a secret, such as `openssl rand -hex 32`"
         )
     try:
         key = path.read_bytes().strip()
     except OSError as error:
-        raise UsageError(
-            Reason.CONFIG_INVALID, f"key_file {path} cannot be read: {error.strerror}"
-        ) from error
+        raise invalid(f"key_file {path} cannot be read: {error.strerror}") from error
     if len(key) < _MIN_KEY_BYTES:
-        raise UsageError(
-            Reason.CONFIG_INVALID,
-            f"key_file {path} holds {len(key)} bytes; give a secret of at least {_MIN_KEY_BYTES}",
+        raise invalid(
+            f"key_file {path} holds {len(key)} bytes; give a secret of at least {_MIN_KEY_BYTES}"
         )
     return key

@@ -17,11 +17,7 @@ from decoupled_diloco.codecs import Payload, get_codec, payload_digest
 from decoupled_diloco.kernels import Coded, Floats, bytes_of
 from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.rpc.wire import version_to
-from decoupled_diloco.v1.synchronizer_pb2 import (
-    UPDATE_KIND_DELTA,
-    UPDATE_KIND_FULL,
-    UpdateHeader,
-)
+from decoupled_diloco.v1.synchronizer_pb2 import UPDATE_KIND_DELTA, UPDATE_KIND_FULL, UpdateHeader
 from decoupled_diloco.v1.types_pb2 import Encoding
 from decoupled_diloco.values.versions import DigestKind, Version
 from synchronizer_server.runner import Runner

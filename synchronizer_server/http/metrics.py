@@ -24,12 +24,7 @@ from synchronizer_server.core.roster import LearnerState
 from synchronizer_server.leader.engine import Engine
 from synchronizer_server.node.node import Node
 from synchronizer_server.rpc.access import RULES
-from synchronizer_server.stats.metric_table import (
-    FORGOTTEN_S,
-    LOOP_DELAY,
-    MOST_LEARNERS,
-    TABLE,
-)
+from synchronizer_server.stats.metric_table import FORGOTTEN_S, LOOP_DELAY, MOST_LEARNERS, TABLE
 from synchronizer_server.stats.run_warnings import RunWarnings
 from synchronizer_server.stats.timings import Baseline
 

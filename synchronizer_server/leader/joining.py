@@ -22,12 +22,7 @@ from decoupled_diloco.rpc.claims import Claim, claim_from
 from decoupled_diloco.rpc.frozen import FrozenTensor, frozen_from
 from decoupled_diloco.rpc.settings_proto import settings_to_proto
 from decoupled_diloco.rpc.tensor_lists import packed, unpacked
-from decoupled_diloco.rpc.wire import (
-    incarnation_from,
-    incarnation_to,
-    malformed,
-    tensors_from,
-)
+from decoupled_diloco.rpc.wire import incarnation_from, incarnation_to, malformed, tensors_from
 from decoupled_diloco.security.identity import check_site
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage.run_identity import UID_KEY, Parent, new_uid

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from google.protobuf.message import Message
 
-from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.errors import DilocoError, Reason, invalid
 from decoupled_diloco.rpc.wire import version_to
 from decoupled_diloco.settings import quorum_above_learners
 from decoupled_diloco.tasks import shield
@@ -74,10 +74,7 @@ async def set_quorum(engine: Engine, request: pb.SetQuorumRequest) -> pb.SetQuor
     """
     quorum = request.quorum
     if not 1 <= quorum <= MAX_QUORUM:
-        raise UsageError(
-            Reason.CONFIG_INVALID,
-            f"quorum is {quorum}; give a value between 1 and {MAX_QUORUM}",
-        )
+        raise invalid(f"quorum is {quorum}; give a value between 1 and {MAX_QUORUM}")
     settings = engine.settings
     if settings.data_mode == "shards" and quorum > settings.num_learners:
         # Each planned learner has a shard, and no other learner can join.
@@ -143,10 +140,7 @@ async def roll_back(
     fragment = request.fragment
     reason = one_line(request.reason)
     if not reason:
-        raise UsageError(
-            Reason.CONFIG_INVALID,
-            "give a reason for the rollback; it is kept in the round record",
-        )
+        raise invalid("give a reason for the rollback; it is kept in the round record")
     if engine.core.roll_back_refusal(fragment) is None:
         # Damaged files must fail this request, and not the round that carries it out.
         target = engine.state.lineage.before(fragment)

@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.errors import DilocoError, Reason, invalid
 from decoupled_diloco.values.versions import Incarnation
 
 
@@ -131,7 +131,7 @@ def check_quorum(quorum: int) -> None:
         UsageError: ``CONFIG_INVALID``.
     """
     if quorum < 1:
-        raise UsageError(Reason.CONFIG_INVALID, f"quorum is {quorum}; it must be at least 1")
+        raise invalid(f"quorum is {quorum}; it must be at least 1")
 
 
 def stale_term(subject: str, term: int, known: int) -> DilocoError:

@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 from typing import Final
 from urllib.parse import unquote, urlsplit
 
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import UsageError, conflict, invalid
 from decoupled_diloco.rpc.channel import Address, is_loopback, parse_address
 
 _REDIS_PORT: Final = 6379
@@ -87,11 +87,10 @@ def require_secure_redis(text: str, *, insecure: bool) -> None:
     """
     address = parse_redis_address(text)
     if not (insecure or address.is_tls or all(map(is_loopback, address.nodes))):
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
+        raise conflict(
             f"Redis at {address} would be reached in plaintext, so anyone on the network could "
             "read its password and choose the leader; enable TLS in Redis and write rediss in "
-            "place of redis, or run without any TLS and pass --insecure",
+            "place of redis, or run without any TLS and pass --insecure"
         )
 
 
@@ -106,9 +105,8 @@ def _node(text: str, default_port: int) -> Address:
 
 
 def _invalid(why: str = "") -> UsageError:
-    return UsageError(
-        Reason.CONFIG_INVALID,
+    return invalid(
         f"the address of Redis cannot be read{f': {why}' if why else ''}; write "
         "redis://[user:password@]host[:port][/db], redis+sentinel://host:port,host:port/service "
-        "or redis+cluster://host:port,host:port, with rediss in place of redis for TLS",
+        "or redis+cluster://host:port,host:port, with rediss in place of redis for TLS"
     )

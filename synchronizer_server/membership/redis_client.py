@@ -17,7 +17,7 @@ from typing import Final
 
 from redis import exceptions as redis_errors
 
-from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.errors import DilocoError, Reason, invalid
 from decoupled_diloco.rpc.channel import Address, parse_address
 from decoupled_diloco.tasks import cancel
 from decoupled_diloco.values.versions import Incarnation
@@ -190,9 +190,7 @@ class RedisClient:
         min_replicas: int | None = None,
     ) -> None:
         if not run_id or set(run_id) & set("{}"):
-            raise UsageError(
-                Reason.CONFIG_INVALID, f"run id {run_id!r} must be non-empty and contain no braces"
-            )
+            raise invalid(f"run id {run_id!r} must be non-empty and contain no braces")
         parsed = parse_redis_address(address)
         self.where = str(parsed)
         self.run_id = run_id

@@ -6,7 +6,7 @@ from dataclasses import astuple, dataclass, field
 from pathlib import Path
 from typing import Final
 
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import conflict, invalid
 from decoupled_diloco.security.files import WatchedFiles
 from synchronizer_server.membership.redis_address import RedisAddress
 
@@ -87,21 +87,18 @@ def watch_credentials(address: RedisAddress, files: RedisFiles) -> Callable[[], 
 
 def _check_conflicts(address: RedisAddress, files: RedisFiles) -> None:
     if files.password is not None and address.password is not None:
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
-            "redis_password_file is given, and the redis address has a password too; remove one",
+        raise conflict(
+            "redis_password_file is given, and the redis address has a password too; remove one"
         )
     if (files.ca or files.cert or files.key) and not address.is_tls:
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
+        raise conflict(
             "redis_ca, redis_cert and redis_key are for TLS: write the address of Redis as "
-            "rediss://..., or leave them out",
+            "rediss://..., or leave them out"
         )
     if files.sentinel_password is not None and not address.service:
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
+        raise conflict(
             "redis_sentinel_password_file is for Sentinel: write the address of Redis as "
-            "redis+sentinel://..., or leave it out",
+            "redis+sentinel://..., or leave it out"
         )
 
 
@@ -111,14 +108,12 @@ def _tls_context(files: RedisFiles) -> ssl.SSLContext:
         if files.cert is not None:
             context.load_cert_chain(files.cert, files.key, _NO_PASSWORD)
     except OSError as error:
-        raise UsageError(
-            Reason.CONFIG_INVALID, f"redis_ca, redis_cert and redis_key cannot be loaded: {error}"
-        ) from error
+        raise invalid(f"redis_ca, redis_cert and redis_key cannot be loaded: {error}") from error
     return context
 
 
 def _password(content: bytes, source: str) -> str:
     text = content.decode(errors="replace").strip()
     if not text or not text.isprintable():
-        raise UsageError(Reason.CONFIG_INVALID, f"{source} must hold a password on one line")
+        raise invalid(f"{source} must hold a password on one line")
     return text

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 
 from decoupled_diloco.codecs import check_codecs
-from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.errors import DilocoError, Reason, conflict
 from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.rpc.claims import Claim
 from decoupled_diloco.settings import RunSettings
@@ -26,6 +26,7 @@ from synchronizer_server.node.branch import with_own_data
 from synchronizer_server.replication.replicas import Replicas
 from synchronizer_server.service.switchboard import Leading
 from synchronizer_server.stats.totals import restored_from
+from synchronizer_server.store.base import RunDescription
 from synchronizer_server.store.cut import Persisted
 from synchronizer_server.store.run_layout import layout_from, settings_for
 from synchronizer_server.tape.recording import TapeSession
@@ -70,17 +71,14 @@ async def assemble(
         layout = await resources.store_runner.submit(partial(layout_from, description, settings))
         settings = settings_for(description, settings)
         loaded = with_own_data(loaded[0], description, settings), loaded[1]
-        restored = await _restore(loaded[0], settings, resources.membership)
-        restored = dataclasses.replace(restored, inherited_tokens=inherited_tokens(description))
-        if claim is not None:
-            restored = after_failover(restored, settings)
-    if claim is None:
-        term = 1 + resources.store.highest_term()
-        claim = Claim(run_id=settings.run_id, term=term, leader_id=secrets.token_hex(8))
+        restored = await _restore(loaded[0], description, settings, resources.membership)
+        restored = restored if claim is None else after_failover(restored, settings)
+    term = 1 + resources.store.highest_term() if claim is None else claim.term
+    claim = claim or Claim(run_id=settings.run_id, term=term, leader_id=secrets.token_hex(8))
     clock = AwakeClock(resources.clock)
     num_fragments = 0 if layout is None else layout.num_fragments
     core = SynchronizerCore(
-        settings, term=claim.term, num_fragments=num_fragments, restored=restored, now=clock()
+        settings, term=term, num_fragments=num_fragments, restored=restored, now=clock()
     )
     engine = Engine(
         **vars(dataclasses.replace(resources, clock=clock)),
@@ -210,16 +208,20 @@ def _check_data(record: RoundRecord, settings: RunSettings) -> None:
     data = record.data
     is_leased = settings.data_mode == "leases"
     if record.has_leased and not (is_leased and settings.data_length in (0, data.length)):
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
+        raise conflict(
             f"run {settings.run_id!r} leases its data, {data.length} samples per pass, but the "
             f"settings have data_mode = {settings.data_mode} and data_length = "
             f"{settings.data_length}: resume with the run's settings, or choose a new run_id "
-            "and store",
+            "and store"
         )
 
 
-async def _restore(record: RoundRecord, settings: RunSettings, membership: Membership) -> Restored:
+async def _restore(
+    record: RoundRecord,
+    description: RunDescription | None,
+    settings: RunSettings,
+    membership: Membership,
+) -> Restored:
     """Returns what the core resumes from: the record, and the members if Redis has them."""
     _check_data(record, settings)
     try:
@@ -227,4 +229,5 @@ async def _restore(record: RoundRecord, settings: RunSettings, membership: Membe
     except DilocoError as error:
         logger.warning("using the members and quorum of the last round record: %s", error)
         members = None
-    return restored_from(record, members, settings.quorum)
+    restored = restored_from(record, members, settings.quorum)
+    return dataclasses.replace(restored, inherited_tokens=inherited_tokens(description))

@@ -25,7 +25,7 @@ from typing import Final
 import psutil
 
 from decoupled_diloco.config import spellings
-from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.errors import DilocoError, conflict
 from decoupled_diloco.files import write_file
 from decoupled_diloco.rpc.channel import Address, parse_address
 from decoupled_diloco.security.authority import (
@@ -69,10 +69,9 @@ class OwnCertificates:
         if folder is None:
             return
         if given.tls_cert or given.tls_key or given.tls_ca or given.insecure:
-            raise UsageError(
-                Reason.CONFIG_CONFLICT,
+            raise conflict(
                 "with an authority, this process issues its own certificate; leave out tls_cert, "
-                "tls_key, tls_ca and insecure, or else authority",
+                "tls_key, tls_ca and insecure, or else authority"
             )
         make_missing_authority(folder)
         self._authority = open_authority(folder)
@@ -131,12 +130,11 @@ def _default_authority(settings: ServerSettings, run_id: str) -> Path:
     folder = settings.store / "authority"
     is_alone = run_id and not (settings.peers or settings.shards)
     if not (is_alone or os.path.exists(folder)):
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
+        raise conflict(
             "the processes of a hub need one authority, and this one has none; create it with "
             "`diloco certs init`, or take that of a hub's store, and name a copy of its folder in "
             "--authority everywhere. Otherwise give --tls-cert, --tls-key and --tls-ca, or "
-            "--insecure on a trusted network",
+            "--insecure on a trusted network"
         )
     return folder
 

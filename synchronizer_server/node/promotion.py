@@ -10,7 +10,7 @@ import asyncio
 import logging
 from typing import Any, Final
 
-from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.errors import DilocoError, Reason, invalid
 from decoupled_diloco.v1 import admin_pb2 as pb
 from synchronizer_server.core.election import NO_RECORD, Role
 from synchronizer_server.election.leadership import Leadership
@@ -88,7 +88,7 @@ class PromotionHandler:
                 error of `Leadership.promote`; or the reason why the term cannot begin.
         """
         if not request.lost_hub:
-            raise UsageError(Reason.CONFIG_INVALID, _LOST_HUB_REQUIRED)
+            raise invalid(_LOST_HUB_REQUIRED)
         if request.preview:
             await self._check()
             return self._cut(self._engine)

@@ -31,7 +31,7 @@ from typing import NamedTuple
 
 import grpc
 
-from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.errors import DilocoError, Reason, UsageError, conflict, invalid
 from decoupled_diloco.files import storage_errors
 from decoupled_diloco.rpc.channel import ADMIN_DEADLINE_S, MAX_LISTING_MESSAGE_BYTES, open_channel
 from decoupled_diloco.rpc.wire import run_request
@@ -508,37 +508,32 @@ def _descends_from(record: RoundRecord | None, name: SnapshotName) -> bool:
 def _num_to_skip(skip_data: str, cut: RoundRecord, newest: RoundRecord | None) -> int | None:
     """Checks ``skip_data``. Returns its number of samples, or None for ``discarded``."""
     if not re.fullmatch(rf"{DISCARDED}|[0-9]{{1,15}}", skip_data := skip_data.strip().lower()):
-        raise UsageError(
-            Reason.CONFIG_INVALID,
-            f"--skip-data is {skip_data[:40]!r}; give a number of samples, or {DISCARDED}",
+        raise invalid(
+            f"--skip-data is {skip_data[:40]!r}; give a number of samples, or {DISCARDED}"
         )
     is_leased = cut.has_leased
     if skip_data != DISCARDED:
         if count_sources(cut) > 1:
-            raise UsageError(
-                Reason.CONFIG_CONFLICT,
+            raise conflict(
                 "a number for --skip-data does not fit a run with several named sources; give "
-                f"{DISCARDED}",
+                f"{DISCARDED}"
             )
         if is_leased:
             return int(skip_data)
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
+        raise conflict(
             "a number for --skip-data needs data_mode = leases, and this run has leased no data; "
-            f"give {DISCARDED}",
+            f"give {DISCARDED}"
         )
     if newest is None:
         remedy = "give --skip-data a number of samples"
         takes_number = is_leased and count_sources(cut) == 1
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
+        raise conflict(
             "this store does not hold the discarded rounds, so their data is not known; "
-            + (remedy if takes_number else "restore in one that does, or without --skip-data"),
+            + (remedy if takes_number else "restore in one that does, or without --skip-data")
         )
     if newest.has_leased and not is_leased:
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
-            "the snapshot precedes the run's first data lease; restore it without --skip-data",
+        raise conflict(
+            "the snapshot precedes the run's first data lease; restore it without --skip-data"
         )
     return None
 

@@ -24,11 +24,7 @@ from decoupled_diloco.recipes import (
 )
 from decoupled_diloco.settings import RunSettings
 from synchronizer_server.compat.stores import FIRST_SETTINGS, former_defaults
-from synchronizer_server.store.stored_settings import (
-    ALWAYS_KEPT,
-    check_settings,
-    stored_settings,
-)
+from synchronizer_server.store.stored_settings import ALWAYS_KEPT, check_settings, stored_settings
 
 logger = logging.getLogger(__name__)
 

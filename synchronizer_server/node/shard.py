@@ -15,11 +15,9 @@ from functools import partial
 from typing import Final
 
 from decoupled_diloco import machine
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import conflict
 from decoupled_diloco.rpc.channel import check_target, open_channel, parse_address
-from decoupled_diloco.rpc.extra_connections import (
-    ExtraConnections,
-)
+from decoupled_diloco.rpc.extra_connections import ExtraConnections
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.tasks import cancel
 from decoupled_diloco.v1 import shard_pb2, shard_pb2_grpc, synchronizer_pb2_grpc
@@ -145,4 +143,4 @@ class _Meter:
 def _check_advertised(address: str) -> None:
     if address and (host := parse_address(address).host) in ("0.0.0.0", "::"):
         why = f"learners cannot connect to {host}; give this shard's address with --advertise"
-        raise UsageError(Reason.CONFIG_CONFLICT, why)
+        raise conflict(why)

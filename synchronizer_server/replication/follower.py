@@ -48,15 +48,9 @@ from decoupled_diloco.rpc.channel import (
     parse_address,
 )
 from decoupled_diloco.rpc.claims import Claim, claim_from
-from decoupled_diloco.rpc.extra_connections import (
-    DownloadStripes,
-    ExtraConnections,
-)
+from decoupled_diloco.rpc.extra_connections import DownloadStripes, ExtraConnections
 from decoupled_diloco.rpc.raw_chunks import RawChunk, with_raw_chunks
-from decoupled_diloco.rpc.stripes import (
-    MIN_STRIPED_BYTES,
-    STANDBY,
-)
+from decoupled_diloco.rpc.stripes import MIN_STRIPED_BYTES, STANDBY
 from decoupled_diloco.rpc.wire import held_to, malformed
 from decoupled_diloco.security.credentials import PLAINTEXT, Security
 from decoupled_diloco.security.handshake import Examiner

@@ -15,7 +15,7 @@ from typing import Final
 from decoupled_diloco.codecs import CHUNK_BYTES, Payload
 from decoupled_diloco.codecs.chunks import payload_digest
 from decoupled_diloco.compat.wire import with_flags
-from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.errors import DilocoError, conflict
 from decoupled_diloco.kernels import Floats, bytes_of
 from decoupled_diloco.layout import AUTO
 from decoupled_diloco.outer.state import MAX_EXTRA
@@ -230,9 +230,8 @@ def check_settings(text: str, settings: RunSettings, leader: ProtocolRange) -> N
         if name not in mine or mine[name] != theirs[name]
     ]
     if different:
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
-            f"{'; '.join(different)}: start all synchronizers of a run with the same settings",
+        raise conflict(
+            f"{'; '.join(different)}: start all synchronizers of a run with the same settings"
         )
 
 
@@ -248,10 +247,9 @@ def _as_text(settings: RunSettings) -> dict[str, object]:
 def check_num_shards(of_leader: int, of_standby: int) -> None:
     """Raises UsageError CONFIG_CONFLICT unless both have as many shards; 0 stands for none."""
     if of_leader != of_standby:
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
+        raise conflict(
             f"the leader has {of_leader or 'no'} shards and the standby {of_standby or 'none'}: "
-            "give all synchronizers of a run the same number of --shard-addresses",
+            "give all synchronizers of a run the same number of --shard-addresses"
         )
 
 

@@ -5,12 +5,7 @@ from typing import Final
 
 from decoupled_diloco.errors import UsageError
 from decoupled_diloco.layout.parts import check_num_tensors
-from decoupled_diloco.rpc.wire import (
-    check_count,
-    malformed,
-    seed_from,
-    source_from,
-)
+from decoupled_diloco.rpc.wire import check_count, malformed, seed_from, source_from
 from decoupled_diloco.storage.snapshots import SnapshotName
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2

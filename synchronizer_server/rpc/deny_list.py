@@ -4,7 +4,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
-from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.errors import DilocoError, Reason, invalid
 from decoupled_diloco.security.files import WatchedFiles
 from decoupled_diloco.security.identity import Identity, Role, parse_typed_principal
 
@@ -59,10 +59,9 @@ def _read(content: bytes, path: Path) -> frozenset[tuple[Role, str]]:
             continue
         named = parse_typed_principal(principal)
         if named is None:
-            raise UsageError(
-                Reason.CONFIG_INVALID,
+            raise invalid(
                 f"denied_file {path}, line {number} is {principal[:80]!r}: give role/name, as "
-                "learner/learner-3",
+                "learner/learner-3"
             )
         denied.add(named)
     return frozenset(denied)

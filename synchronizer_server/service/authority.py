@@ -20,7 +20,7 @@ from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.errors import DilocoError, Reason, conflict
 from decoupled_diloco.files import storage_errors, write_file
 from decoupled_diloco.rpc.channel import open_channel, parse_address
 from decoupled_diloco.rpc.wire import malformed
@@ -179,10 +179,9 @@ class AuthorityService(rpc.AuthorityServiceServicer):
 
     def _signer(self) -> KeyPair:
         if self._authority is None:
-            raise UsageError(
-                Reason.CONFIG_CONFLICT,
+            raise conflict(
                 "this process has no authority, so sites cannot join it with a code; start a "
-                "synchronizer with --authority instead of --tls-cert or --insecure",
+                "synchronizer with --authority instead of --tls-cert or --insecure"
             )
         return self._authority.current()
 

@@ -12,11 +12,7 @@ from synchronizer_server.core import events as ev
 from synchronizer_server.core.roster import LearnerState
 from synchronizer_server.leader.engine import Engine
 from synchronizer_server.leader.streams import ReportStream
-from synchronizer_server.rpc.convert import (
-    known_steps_from,
-    one_line,
-    places_from,
-)
+from synchronizer_server.rpc.convert import known_steps_from, one_line, places_from
 
 
 async def report(

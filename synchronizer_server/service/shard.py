@@ -15,11 +15,7 @@ from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import synchronizer_pb2_grpc as rpc
 from synchronizer_server.fragments.arrivals import Inbox
 from synchronizer_server.fragments.fetches import messages_of
-from synchronizer_server.fragments.staging import (
-    PAYLOAD_KINDS,
-    hold_stream,
-    read_header,
-)
+from synchronizer_server.fragments.staging import PAYLOAD_KINDS, hold_stream, read_header
 from synchronizer_server.fragments.updates import Update
 from synchronizer_server.rpc.answers import Context, refuse, streaming, unary
 from synchronizer_server.rpc.convert import check_id

@@ -14,11 +14,7 @@ from decoupled_diloco.security.identity import check_site, relay_id
 from decoupled_diloco.tasks import cancel
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import synchronizer_pb2_grpc as rpc
-from synchronizer_server.fragments.staging import (
-    PAYLOAD_KINDS,
-    hold_stream,
-    read_header,
-)
+from synchronizer_server.fragments.staging import PAYLOAD_KINDS, hold_stream, read_header
 from synchronizer_server.leader import watching
 from synchronizer_server.leader.data_leases import lease_data
 from synchronizer_server.leader.engine import Engine

@@ -5,7 +5,7 @@ import json
 from collections.abc import Mapping
 from typing import Any, Final
 
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import conflict
 from decoupled_diloco.layout import Layout, Role
 from decoupled_diloco.outer_registry import MissingOptimizerError
 from decoupled_diloco.rpc.channel import MAX_MESSAGE_BYTES
@@ -64,9 +64,8 @@ def check_norms_fit(layout: Layout, settings: RunSettings) -> None:
     for fragment in layout.fragments:
         count = len(units_of(fragment.pieces, Granularity.ROW).ends)
         if fragment.role is not Role.EMBEDDING and count > _MAX_SQUARES:
-            raise UsageError(
-                Reason.CONFIG_CONFLICT,
+            raise conflict(
                 f"with granularity row, fragment {fragment.index} needs {count:,} norms, but "
                 f"shards exchange at most {_MAX_SQUARES:,}; use more fragments, granularity "
-                "tensor, or no shards",
+                "tensor, or no shards"
             )

@@ -19,11 +19,7 @@ import grpc.aio
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Layout, Range, Share, ranges_of
 from decoupled_diloco.outer import FragmentState
-from decoupled_diloco.rpc.channel import (
-    MAX_LISTING_MESSAGE_BYTES,
-    ChannelOpener,
-    parse_address,
-)
+from decoupled_diloco.rpc.channel import MAX_LISTING_MESSAGE_BYTES, ChannelOpener, parse_address
 from decoupled_diloco.rpc.wire import held_to, version_to
 from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.security.handshake import Examiner

@@ -14,7 +14,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.errors import DilocoError, Reason, UsageError, conflict
 from decoupled_diloco.layout import ranges_of
 from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.settings import RunSettings
@@ -209,12 +209,11 @@ class Resharding:
         layout = layout_from(self.store.read_run(), self.settings)
         stored = StoredCut(self.path, cut.stored, layout)
         if stored.missing:
-            raise UsageError(
-                Reason.CONFIG_CONFLICT,
+            raise conflict(
                 f"the run's state lies in {cut.num_shards} shards, but this synchronizer has "
                 f"{wanted if wanted > 1 else 'none'}: give --shard-addresses as before. To change "
                 f"their number, restore a snapshot first, or link the shards' stores into "
-                f"{self.path / SHARDS_FOLDER}",
+                f"{self.path / SHARDS_FOLDER}"
             )
         logger.info("gathering the run from the stores of %d shards", cut.num_shards)
         self.store.move_from_shards(stored.read)

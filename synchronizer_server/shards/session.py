@@ -19,15 +19,9 @@ from decoupled_diloco.fault_points import FaultPoint, reach
 from decoupled_diloco.kernels import backend
 from decoupled_diloco.layout import MAX_SHARDS, Layout, Share
 from decoupled_diloco.protocol import PROTOCOL_VERSION
-from decoupled_diloco.rpc.extra_connections import (
-    DownloadStripes,
-    ExtraConnections,
-)
+from decoupled_diloco.rpc.extra_connections import DownloadStripes, ExtraConnections
 from decoupled_diloco.rpc.raw_chunks import with_raw_chunks
-from decoupled_diloco.rpc.stripes import (
-    MIN_STRIPED_BYTES,
-    STANDBY,
-)
+from decoupled_diloco.rpc.stripes import MIN_STRIPED_BYTES, STANDBY
 from decoupled_diloco.rpc.wire import check_count, held_from, malformed, version_from, version_to
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage.records import DAMAGE

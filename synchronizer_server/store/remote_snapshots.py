@@ -14,12 +14,7 @@ from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.files import storage_errors
 from decoupled_diloco.storage import objects
 from decoupled_diloco.storage.run_identity import check_own, uid_at
-from decoupled_diloco.storage.snapshots import (
-    MANIFEST,
-    SnapshotName,
-    download_cut,
-    mark_of,
-)
+from decoupled_diloco.storage.snapshots import MANIFEST, SnapshotName, download_cut, mark_of
 from decoupled_diloco.values.urls import Url
 from synchronizer_server.store.base import Manifest
 from synchronizer_server.store.envelope import encode_manifest

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from dataclasses import asdict
 from typing import Any, Final, NamedTuple
 
-from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.errors import DilocoError, Reason, UsageError, conflict
 from decoupled_diloco.layout import AUTO, Layout, Strategy, layout_in
 from decoupled_diloco.recipes import (
     CLASSIC,
@@ -123,12 +123,11 @@ def _rebuild(kept: Any, settings: _Inputs) -> Layout:  # noqa: ANN401 - unchecke
         layout = None
         problem = f" ({error.message})"
     if layout is None or layout.fingerprint != fingerprint:
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
+        raise conflict(
             f"the store holds strategy {kept.get('strategy')!r} with {kept.get('num_fragments')} "
             f"fragments, but strategy = {settings.strategy} and num_fragments = "
             f"{settings.num_fragments} give another layout{problem}: the layout of a run cannot "
-            "change; leave these settings out, or choose a new run_id and store",
+            "change; leave these settings out, or choose a new run_id and store"
         )
     return layout
 

@@ -21,12 +21,7 @@ from decoupled_diloco.storage import locations, objects
 from decoupled_diloco.storage.locations import read_if_exists
 from decoupled_diloco.storage.range_files import RangeFile, RangeFiles, apply_file, using
 from decoupled_diloco.storage.snapshots import MANIFEST
-from decoupled_diloco.storage.store_format import (
-    RUN_FILE,
-    SHARDED_FORMAT,
-    described_layout,
-    seal,
-)
+from decoupled_diloco.storage.store_format import RUN_FILE, SHARDED_FORMAT, described_layout, seal
 from decoupled_diloco.values.urls import Url
 from decoupled_diloco.values.versions import Version
 from synchronizer_server.store.envelope import Envelope, decode_run

@@ -50,11 +50,7 @@ from decoupled_diloco.storage.snapshots import (
     names_among,
     read_marks,
 )
-from decoupled_diloco.storage.store_format import (
-    BUFFERS_FILE,
-    RUN_FILE,
-    record_name,
-)
+from decoupled_diloco.storage.store_format import BUFFERS_FILE, RUN_FILE, record_name
 from decoupled_diloco.values.urls import Url
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.core.snapshot_series import DISK_SHARE, MOST_KEPT, thinned

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from decoupled_diloco import presence
 from decoupled_diloco.config.fields import settings_of
-from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.errors import DilocoError, Reason, UsageError, conflict
 from decoupled_diloco.outer_registry import MissingOptimizerError
 from decoupled_diloco.recipes import CLASSIC, has_usual_interval
 from decoupled_diloco.settings import RunSettings
@@ -114,17 +114,15 @@ def check_settings(store: Path, settings: RunSettings, tape_dir: Path | None = N
             conflicts = [f"num_learners = {num_shards} or more, not {settings.num_learners}"]
     # A branch has no settings file until its first start, at which it may choose other data.
     if conflicts and (parent_of(description) is None or presence.exists(store / _FILE)):
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
+        raise conflict(
             f"run {settings.run_id!r} has {'; '.join(conflicts)}. With a different value, samples "
             "would be repeated and skipped: leave the setting out, or begin a new run in an "
-            "empty store",
+            "empty store"
         )
     if settled := settled_values(description, asdict(settings)):
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
+        raise conflict(
             f"run {settings.run_id!r} has num_fragments = {settled['num_fragments']}, not "
-            f"{settings.num_fragments}: the layout of a run cannot change; leave the setting out",
+            f"{settings.num_fragments}: the layout of a run cannot change; leave the setting out"
         )
     layout_from(description, settings)
 

@@ -219,7 +219,7 @@ UNSHARDED_MUTANTS = (
            "        if merged and request.run_id and not state.seed_forbidden:\n",
            "        if False:\n",
            also=((f"{SERVER}.node.assembly",
-                  "        await _check_not_lost(resources.membership, settings.run_id)\n",
+                  "        await _check_not_lost(resources.membership, run_id)\n",
                   "        pass\n"),)),
     Mutant("an_empty_leader_keeps_the_lease", f"{SERVER}.leader.joining",
            "            self._engine.store_lost.set()\n", ""),

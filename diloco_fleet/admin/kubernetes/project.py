@@ -15,7 +15,7 @@ import yaml
 from decoupled_diloco import presence
 from decoupled_diloco.config.tables import merged
 from decoupled_diloco.config.text_files import read_text
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import Reason, UsageError, conflict, invalid
 from diloco_fleet.admin.kubernetes.cluster import NAMESPACE, Cluster, Object, open_cluster
 
 FILE: Final = Path("clusters.yaml")
@@ -97,7 +97,7 @@ class Release:
         except FileNotFoundError:
             raise UsageError(Reason.ENGINE_UNAVAILABLE, "helm is missing; install it") from None
         if done.returncode:
-            raise UsageError(Reason.CONFIG_INVALID, f"helm failed for {self}: {done.stderr}")
+            raise invalid(f"helm failed for {self}: {done.stderr}")
         return done.stdout
 
 
@@ -128,17 +128,13 @@ def open_releases(file: Path, stack: ExitStack) -> list[Release]:
     try:
         project = msgspec.convert(_read(file), _Project)
     except msgspec.ValidationError as error:
-        raise UsageError(Reason.CONFIG_INVALID, f"{file}: {error}") from None
+        raise invalid(f"{file}: {error}") from None
     places = [("", project.hub), *(project.datacenters or {}).items()]
     if not all(place.context for _, place in places):
-        raise UsageError(
-            Reason.CONFIG_INVALID,
-            f"{file} lacks a context; fill in one of `kubectl config get-contexts`",
-        )
+        raise invalid(f"{file} lacks a context; fill in one of `kubectl config get-contexts`")
     if len({(x.context, x.namespace) for _, x in places}) < len(places):
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
-            f"{file} names one context twice; give each of those releases its own namespace",
+        raise conflict(
+            f"{file} names one context twice; give each of those releases its own namespace"
         )
     releases = []
     for name, place in places:
@@ -165,9 +161,8 @@ def _give_roles(releases: list[Release]) -> None:
         hub.added = {"role": "hub", "datacenters": counts, "learners": _LEARNERS}
     for site in sites:
         if site.datacenter not in counts:
-            raise UsageError(
-                Reason.CONFIG_CONFLICT,
-                f"`datacenters` in the values lacks {site.datacenter}; add its number of learners",
+            raise conflict(
+                f"`datacenters` in the values lacks {site.datacenter}; add its number of learners"
             )
         site.added = {"role": "datacenter", "datacenter": site.datacenter, "datacenters": counts}
 
@@ -177,9 +172,7 @@ def _read(path: Path) -> Object:
         content = yaml.safe_load(read_text(path)) or {}
     except (ValueError, yaml.YAMLError) as error:
         advice = "" if presence.exists(path) else "; `diloco init` writes a project"
-        raise UsageError(Reason.CONFIG_INVALID, f"{path} cannot be read: {error}{advice}") from None
+        raise invalid(f"{path} cannot be read: {error}{advice}") from None
     if not isinstance(content, dict):
-        raise UsageError(
-            Reason.CONFIG_INVALID, f"{path} must consist of lines such as `key: value`"
-        )
+        raise invalid(f"{path} must consist of lines such as `key: value`")
     return content

@@ -23,13 +23,7 @@ from functools import partial
 from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason
-from diloco_fleet.admin.kubernetes.cluster import (
-    Cluster,
-    Object,
-    is_over,
-    may_be_gone,
-    name_of,
-)
+from diloco_fleet.admin.kubernetes.cluster import Cluster, Object, is_over, may_be_gone, name_of
 from diloco_fleet.admin.kubernetes.kubectl import ConflictError
 from diloco_fleet.chaos.conductor import Begin
 from diloco_fleet.chaos.kubernetes.fleet import KubernetesFleet, main_container, role_of

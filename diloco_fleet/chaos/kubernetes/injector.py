@@ -23,15 +23,9 @@ from dataclasses import replace
 from functools import partial
 from typing import ClassVar, Final
 
-from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.errors import DilocoError, Reason, conflict
 from decoupled_diloco.security.credentials import PLAINTEXT, Security
-from diloco_fleet.admin.kubernetes.cluster import (
-    Cluster,
-    Object,
-    grpc_port,
-    is_over,
-    may_be_gone,
-)
+from diloco_fleet.admin.kubernetes.cluster import Cluster, Object, grpc_port, is_over, may_be_gone
 from diloco_fleet.admin.kubernetes.kubectl import Forward
 from diloco_fleet.admin.status import Seen
 from diloco_fleet.chaos.conductor import Begin
@@ -176,10 +170,9 @@ class KubernetesInjector(Injector):
     def _reach_fleet(self) -> Watch:
         synchronizers = sorted(filter(is_synchronizer, self.names))
         if self._given and len(self._given) != len(synchronizers):
-            raise UsageError(
-                Reason.CONFIG_CONFLICT,
+            raise conflict(
                 f"the fleet has {len(synchronizers)} synchronizers, and --address names "
-                f"{len(self._given)}; give one each, in their order",
+                f"{len(self._given)}; give one each, in their order"
             )
         addresses = self._given or [self._forward(name) for name in synchronizers]
         return Watch(dict(zip(synchronizers, addresses, strict=True)), self._security)

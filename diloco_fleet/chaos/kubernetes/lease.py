@@ -17,14 +17,9 @@ from contextlib import closing, contextmanager, suppress
 from datetime import UTC, datetime
 from typing import Final
 
-from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.errors import DilocoError, Reason, UsageError, conflict
 from decoupled_diloco.threads import run_beside
-from diloco_fleet.admin.kubernetes.cluster import (
-    Cluster,
-    Object,
-    labels_of,
-    name_of,
-)
+from diloco_fleet.admin.kubernetes.cluster import Cluster, Object, labels_of, name_of
 from diloco_fleet.admin.kubernetes.kubectl import ConflictError
 from diloco_fleet.chaos.kubernetes.filters import remove_filter, running_filters
 from diloco_fleet.chaos.kubernetes.partition import MARK
@@ -132,10 +127,9 @@ def _acquire(
 
 
 def _busy(cluster: Cluster, holder: str) -> UsageError:
-    return UsageError(
-        Reason.CONFIG_CONFLICT,
+    return conflict(
         f"another `diloco chaos run` ({holder}) is running in {cluster.where}; wait "
-        "for it to end, or stop it",
+        "for it to end, or stop it"
     )
 
 

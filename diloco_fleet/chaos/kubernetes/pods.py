@@ -7,12 +7,7 @@ from itertools import pairwise
 from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason
-from diloco_fleet.admin.kubernetes.cluster import (
-    Cluster,
-    Object,
-    may_be_gone,
-    name_of,
-)
+from diloco_fleet.admin.kubernetes.cluster import Cluster, Object, may_be_gone, name_of
 from diloco_fleet.admin.kubernetes.kubectl import ConflictError, HeldUpError
 from diloco_fleet.chaos.kubernetes.fleet import main_container, role_of
 from diloco_fleet.chaos.kubernetes.partition import MARK

@@ -13,12 +13,7 @@ from collections.abc import Iterable, Mapping
 from functools import partial
 from typing import Any, Final
 
-from diloco_fleet.admin.kubernetes.cluster import (
-    Cluster,
-    Object,
-    labels_of,
-    name_of,
-)
+from diloco_fleet.admin.kubernetes.cluster import Cluster, Object, labels_of, name_of
 from diloco_fleet.chaos.kubernetes.fleet import KubernetesFleet
 from diloco_fleet.chaos.kubernetes.partition import MARK, Partition
 

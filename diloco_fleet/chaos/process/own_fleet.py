@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Final
 
 from decoupled_diloco.config.fields import toml_value
-from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.errors import DilocoError, UsageError, conflict
 from decoupled_diloco.telemetry.stepping import GAP_FACTOR
 from diloco_fleet.chaos import pidfd
 from diloco_fleet.chaos.conductor import Begin
@@ -92,10 +92,9 @@ def resolve_shape(
     }
     for section, own in _OWN.items():
         for name in own.intersection(shape.settings.get(section, ())):
-            raise UsageError(
-                Reason.CONFIG_CONFLICT,
+            raise conflict(
                 f"[fleet.{section}]: {name} is set by the scenario; see learners, standby, "
-                "shards and sites in [fleet]",
+                "shards and sites in [fleet]"
             )
     settings = dict(shape.settings)
     if command:

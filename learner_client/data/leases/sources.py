@@ -13,7 +13,7 @@ alias, so its leases and its order stay as they are.
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import Reason, conflict, invalid
 from decoupled_diloco.values.counts import MAX_COUNT
 from decoupled_diloco.values.data_sources import (
     BY_CONTENTS,
@@ -136,9 +136,7 @@ class LeasedSources:
                 nameless.remove(earlier)
                 resolved.append(replace(source, name=earlier.name, given_name=source.name))
         if len({x.name for x in resolved}) < len(resolved):
-            raise UsageError(
-                Reason.CONFIG_CONFLICT, "two sources continue the same data; leave one of them out"
-            )
+            raise conflict("two sources continue the same data; leave one of them out")
         return resolved
 
     def _find_same(
@@ -158,11 +156,10 @@ class LeasedSources:
             if earlier.name not in trained or new not in alike or is_claimed:
                 continue
             if len(alike) > 1:
-                raise UsageError(
-                    Reason.CONFIG_CONFLICT,
+                raise conflict(
                     f"the sources {alike[0].name!r} and {alike[1].name!r} both have the length of "
                     "data that the run has trained without a name; give the one that is this data "
-                    "as Source(data, was_unnamed=True)",
+                    "as Source(data, was_unnamed=True)"
                 )
             return earlier
         return None
@@ -186,9 +183,7 @@ class LeasedSources:
 
     def _open_by_length(self, length: int, shuffle_seed: int | None, shortest: float) -> LeaseQueue:
         if not 0 <= length <= MAX_COUNT:
-            raise UsageError(
-                Reason.CONFIG_INVALID, f"length is {length}; give the samples of the data set"
-            )
+            raise invalid(f"length is {length}; give the samples of the data set")
         seed = "" if shuffle_seed is None else str(int(shuffle_seed))
         default = self.default.source
         num_samples = length or default.first_length
@@ -207,16 +202,14 @@ class LeasedSources:
             return self._open_all([separate])[0]
         if self.is_default_taken and num_samples not in default.lengths:
             leased = f"{default.length} samples" if default.length else "endless data"
-            raise UsageError(
-                Reason.CONFIG_CONFLICT,
+            raise conflict(
                 f"the run leases {leased}, the data has {num_samples}; give every learner the same "
-                f"data set, or serve a new run with data_length = {num_samples}",
+                f"data set, or serve a new run with data_length = {num_samples}"
             )
         if seed and not num_samples:
-            raise UsageError(
-                Reason.CONFIG_CONFLICT,
+            raise conflict(
                 "endless data cannot be shuffled: pass the length of the data set in a new run, "
-                "or leave out shuffle_seed",
+                "or leave out shuffle_seed"
             )
         return self._open_and_check(own)
 

@@ -23,7 +23,7 @@ from typing import Any, Final
 
 from torch.utils.data import DataLoader
 
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import Reason, conflict, invalid
 from learner_client.data.cursor import Cursor, loader_parts
 from learner_client.data.loaded import LoadedPosition
 from learner_client.data.loaders import inspection
@@ -105,12 +105,11 @@ class Reader[T](Cursor[T]):
     def check(self) -> None:
         """See `Cursor`."""
         if self.start is not None and self.start < 0:
-            raise UsageError(Reason.CONFIG_INVALID, f"start is {self.start}; at least 0")
+            raise invalid(f"start is {self.start}; at least 0")
         if self.shuffle_seed is not None and not inspection.random_samplers(self.loader):
-            raise UsageError(
-                Reason.CONFIG_CONFLICT,
+            raise conflict(
                 "shuffle_seed needs a loader with PyTorch's RandomSampler, SubsetRandomSampler or "
-                "WeightedRandomSampler; seed any other sampler yourself, as with learner.shard",
+                "WeightedRandomSampler; seed any other sampler yourself, as with learner.shard"
             )
 
     def begin(self) -> None:

@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 
 import jax
 
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import UsageError, invalid
 from decoupled_diloco.layout import Piece, Role, TensorSpec
 from learner_client.errors import some_of
 from learner_client.model.boxes import Box, boxes_between
@@ -165,4 +165,4 @@ def _group_axes(name: str, shape: tuple[int, ...], text: str) -> dict[str, tuple
 
 
 def _invalid(message: str) -> UsageError:
-    return UsageError(Reason.CONFIG_INVALID, message)
+    return invalid(message)

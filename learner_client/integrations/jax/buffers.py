@@ -9,7 +9,7 @@ import jax.numpy as jnp
 import torch
 from torch import nn
 
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import invalid
 from learner_client.errors import some_of
 from learner_client.integrations.jax.trees import Tree, convert_like, is_key, to_torch
 from learner_client.model.module_buffers import ModuleBuffers
@@ -29,16 +29,14 @@ def name_buffers(
     for own, leaf in tree.leaves.items():
         name = own if rename is None else rename(own)
         if not own or not isinstance(leaf, jax.Array) or is_key(leaf):
-            raise UsageError(
-                Reason.CONFIG_INVALID,
+            raise invalid(
                 f"buffers has a {type(leaf).__name__} at {own!r}; pass a pytree of JAX arrays, "
-                "such as variables['batch_stats'], and put random keys into private",
+                "such as variables['batch_stats'], and put random keys into private"
             )
         if name in names or name in parameters:
-            raise UsageError(
-                Reason.CONFIG_INVALID,
+            raise invalid(
                 f"the buffer {own!r} is called {name!r} in the run, as another leaf is; pass "
-                "buffers={'batch_stats': ...} to give the buffers a prefix",
+                "buffers={'batch_stats': ...} to give the buffers a prefix"
             )
         names[name] = own
     return names

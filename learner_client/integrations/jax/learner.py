@@ -9,7 +9,7 @@ from typing import Any, Final
 import jax
 import numpy as np
 
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import conflict, invalid
 from learner_client.checkpoint.registry import Registry
 from learner_client.errors import some_of
 from learner_client.integrations.jax.axes import describe_leaves
@@ -116,7 +116,7 @@ class JaxLearner(Learner):
     ) -> None:
         for name, remedy in _TORCH_ONLY.items():
             if name in options:
-                raise UsageError(Reason.CONFIG_CONFLICT, f"{name} is for PyTorch; {remedy}")
+                raise conflict(f"{name} is for PyTorch; {remedy}")
         self._params = Tree("params", params)
         forms = describe_leaves(self._params.leaves, axes, tied, rename)
         self._inner = TreeState(opt_state, self._params)
@@ -130,10 +130,9 @@ class JaxLearner(Learner):
             if options.get("merged_buffers") is None:
                 options["merged_buffers"] = "*"
         elif options.get("merged_buffers"):
-            raise UsageError(
-                Reason.CONFIG_CONFLICT,
+            raise conflict(
                 "merged_buffers selects among buffers, which is empty; pass the leaves to average "
-                "there, as in buffers=variables['batch_stats']",
+                "there, as in buffers=variables['batch_stats']"
             )
         local = self._inner, self._private
         check_statistics(self._params, [each.tree for each in local], self._buffers, axes or ())
@@ -211,10 +210,9 @@ class JaxLearner(Learner):
         """
         values = (params, opt_state, *others)
         if len(values) != len(self._trees):
-            raise UsageError(
-                Reason.CONFIG_CONFLICT,
+            raise conflict(
                 f"learner.step got {len(values)} trees; pass those that the learner was made with: "
-                + ", ".join(tree.label for tree in self._trees),
+                + ", ".join(tree.label for tree in self._trees)
             )
         for tree, value in zip(self._trees, values, strict=True):
             tree.accept(value)
@@ -316,10 +314,7 @@ class _LateNumber:
         self._pending = None
         if isinstance(value, jax.Array):
             if value.size != 1:
-                raise UsageError(
-                    Reason.CONFIG_INVALID,
-                    f"{self._name} has shape {value.shape}; reduce it to one number",
-                )
+                raise invalid(f"{self._name} has shape {value.shape}; reduce it to one number")
             self._pending = copy_first(value)
             self._pending.copy_to_host_async()
         elif value is not None:

@@ -12,7 +12,7 @@ from typing import Final
 import numpy as np
 import torch
 
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import UsageError, conflict, invalid
 from learner_client.errors import some_of
 from learner_client.integrations.jax.shards import read_sample
 from learner_client.integrations.jax.state import find_mirrors, holds_weights
@@ -37,10 +37,9 @@ def check_statistics(
         misplaced[tree.label] = sorted(set(_variances(tree.leaves)).difference(*mirrors))
     for label, names in misplaced.items():
         if names:
-            raise UsageError(
-                Reason.CONFIG_INVALID,
+            raise invalid(
                 f"{label} holds the batch statistics {some_of(names)}, which would spoil the run's "
-                "model there; pass them as buffers, or name each in axes if gradients train it",
+                "model there; pass them as buffers, or name each in axes if gradients train it"
             )
 
 
@@ -104,8 +103,7 @@ class CopyCheck:
 
 
 def _conflict(cause: str) -> UsageError:
-    return UsageError(
-        Reason.CONFIG_CONFLICT,
+    return conflict(
         f"{cause}, which undoes the fleet's updates; pass the weights from which the step begins "
-        "as params, and cast them inside the step",
+        "as params, and cast them inside the step"
     )

@@ -16,7 +16,7 @@ import numpy as np
 import torch
 from torch import nn
 
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import Reason, UsageError, invalid
 from decoupled_diloco.storage.locations import Location
 from learner_client.checkpoint.outline import Tensors
 from learner_client.checkpoint.registry import Extent, Registry
@@ -71,9 +71,8 @@ class _LocalTree:
         leaves = self.tree.leaves
         for leaf in leaves.values():
             if not isinstance(leaf, jax.Array | np.ndarray | np.generic | int | float):
-                raise UsageError(
-                    Reason.CONFIG_INVALID,
-                    f"{label} holds a {type(leaf).__name__}, which cannot be saved; {remedy}",
+                raise invalid(
+                    f"{label} holds a {type(leaf).__name__}, which cannot be saved; {remedy}"
                 )
         self._params = Tree("params", {}) if params is None else params
         self._mirrors = find_mirrors(leaves, self._params.leaves)
@@ -136,10 +135,9 @@ class TreeState(_LocalTree):
 
     def __init__(self, opt_state: PyTree, params: Tree | None = None) -> None:
         if any(map(_is_schedule_free, jax.tree.leaves(opt_state, is_leaf=_is_schedule_free))):
-            raise UsageError(
-                Reason.CONFIG_INVALID,
+            raise invalid(
                 "a schedule-free optimizer keeps weights in its state, which the fleet's "
-                "updates would not reach; use another, with a schedule over learner.progress",
+                "updates would not reach; use another, with a schedule over learner.progress"
             )
         super().__init__(
             "opt_state", opt_state, params, "pass the result of optimizer.init(params)"

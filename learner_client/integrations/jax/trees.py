@@ -13,7 +13,7 @@ import jax.numpy as jnp
 import numpy as np
 import torch
 
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import Reason, UsageError, conflict, invalid
 from learner_client.core.progress import note_progress
 from learner_client.integrations.jax.shards import place_like, read_whole
 
@@ -38,10 +38,9 @@ class Tree:
 
     def __init__(self, label: str, value: PyTree) -> None:
         if (count := jax.process_count()) > 1:
-            raise UsageError(
-                Reason.CONFIG_CONFLICT,
+            raise conflict(
                 f"this JAX job has {count} processes, but one process must hold the whole model; "
-                "leave out jax.distributed.initialize(), and make each host a learner of its own",
+                "leave out jax.distributed.initialize(), and make each host a learner of its own"
             )
         self.label = label
         self._structure = jax.tree.structure(value)
@@ -87,16 +86,14 @@ class Tree:
         """
         leaves, structure = jax.tree.flatten(value)
         if any(isinstance(leaf, jax.core.Tracer) for leaf in leaves):
-            raise UsageError(
-                Reason.CONFIG_CONFLICT,
-                "learner.step cannot be traced; call it outside jit and scan, with their results",
+            raise conflict(
+                "learner.step cannot be traced; call it outside jit and scan, with their results"
             )
         if not self._is_taken:
-            raise UsageError(
-                Reason.CONFIG_CONFLICT,
+            raise conflict(
                 f"the loop has trained on outdated {self.label}, which would undo the fleet's "
                 "work; write `params, opt_state = learner.step(...)`, and `params, opt_state = "
-                "learner.state` after entering, batches, wait_synced and adopt_published",
+                "learner.state` after entering, batches, wait_synced and adopt_published"
             )
         if structure != self._structure:
             raise UsageError(
@@ -112,10 +109,9 @@ class Tree:
     def check_alive(self) -> None:
         """Raises ``CONFIG_CONFLICT`` if `is_deleted`."""
         if self.is_deleted:
-            raise UsageError(
-                Reason.CONFIG_CONFLICT,
+            raise conflict(
                 f"the arrays of {self.label} have been donated; pass the results of each "
-                "training step to learner.step before any other call of the learner",
+                "training step to learner.step before any other call of the learner"
             )
 
     def copy_to_host(self) -> dict[str, torch.Tensor]:
@@ -195,8 +191,6 @@ def _name_leaves(label: str, value: PyTree) -> dict[str, Leaf]:
         is_boxed = len(path) > 1 and str(path[-1]) == ".value" and num_children[path[:-1]] == 1
         name = jax.tree_util.keystr(path[:-1] if is_boxed else path, simple=True, separator=".")
         if name in leaves:
-            raise UsageError(
-                Reason.CONFIG_INVALID, f"{label} has two leaves called {name!r}; rename one"
-            )
+            raise invalid(f"{label} has two leaves called {name!r}; rename one")
         leaves[name] = leaf
     return leaves

@@ -21,7 +21,7 @@ import torch.distributed as dist
 import xxhash
 
 from decoupled_diloco import open_files
-from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.errors import DilocoError, Reason, conflict
 from decoupled_diloco.threads import run_beside
 from learner_client.core.rank_table import RankTable, split_row
 from learner_client.island.rpc.commands import Commands, HandleTable, Request
@@ -63,10 +63,9 @@ class Ranks:
 
     def __init__(self, timeout_s: float) -> None:
         if not dist.is_initialized():
-            raise UsageError(
-                Reason.CONFIG_CONFLICT,
+            raise conflict(
                 "an Island needs a process group: start with torchrun and call "
-                "torch.distributed.init_process_group() first; or use Learner in one process",
+                "torch.distributed.init_process_group() first; or use Learner in one process"
             )
         self.rank = dist.get_rank()
         self.world_size = dist.get_world_size()
@@ -168,10 +167,9 @@ class Ranks:
                 rows = [self._star.receive(rank) for rank in range(1, self.world_size)]
             calls, values = zip((call, value), *rows, strict=True)
             if len(set(calls)) > 1:
-                raise UsageError(
-                    Reason.CONFIG_CONFLICT,
+                raise conflict(
                     f"the ranks of this island are in different calls ({', '.join(calls)}); every "
-                    "rank must make the same calls in the same order",
+                    "rank must make the same calls in the same order"
                 )
             return combine(list(values))
 

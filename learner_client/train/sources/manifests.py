@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Final
 from urllib.parse import unquote
 
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import UsageError, conflict
 from learner_client.errors import some_of
 from learner_client.train.sources.names import EVALUATION, Split, split_of
 from learner_client.train.sources.streams import (
@@ -94,9 +94,8 @@ def _card_files(card: DataFile, folder: Folder) -> Iterator[tuple[str, Split | N
             f"'{root}/{min(parts, key=lambda x: parts[x] is not Split.TRAIN)}' for {name}"
             for name, parts in present.items()
         ]
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
-            f"{card.name} lists several configurations; choose with --data: {some_of(choices)}",
+        raise conflict(
+            f"{card.name} lists several configurations; choose with --data: {some_of(choices)}"
         )
     for pattern, split in (present.get("default") or next(iter(present.values()), {})).items():
         paths = matches(pattern)

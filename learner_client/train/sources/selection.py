@@ -17,7 +17,7 @@ from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Final
 
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import Reason, UsageError, conflict
 from learner_client.errors import some_of
 from learner_client.train.sources import names
 from learner_client.train.sources.formats import BY_SUFFIX, SHARD_SUFFIXES, Format, format_of
@@ -148,11 +148,10 @@ class Selection:
 
     def _keep_split(self, splits: dict[str, Split | None], doubtful: list[str]) -> None:
         if doubtful:
-            raise UsageError(
-                Reason.CONFIG_CONFLICT,
+            raise conflict(
                 f"{some_of([self._files[path].name for path in doubtful])} may or may not be "
                 "validation or test data; give the files one by one, or by a "
-                "pattern without quotes",
+                "pattern without quotes"
             )
         if self._split is Split.TRAIN:
             for split, note in ((Split.VALIDATION, "; see --held-out-data"), (Split.TEST, "")):
@@ -183,9 +182,8 @@ class Selection:
             first = by_stem.setdefault(path[: path.lower().rindex(file.suffix)], file)
             is_text = BY_SUFFIX[file.suffix] is Format.TEXT
             if first is not file and (not is_text or first.head() == file.head()):
-                raise UsageError(
-                    Reason.CONFIG_CONFLICT,
-                    f"{file.name} may be a copy of {first.name}; choose the files with a pattern",
+                raise conflict(
+                    f"{file.name} may be a copy of {first.name}; choose the files with a pattern"
                 )
 
     def _one_family(self, paths: list[str]) -> list[str]:
@@ -215,10 +213,9 @@ class Selection:
         if is_loose and all(self._files[path].suffix != ".json" for path in paths):
             return paths
         choices = [f"{self._patterns(family)} for {name}" for name, family in families.items()]
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
+        raise conflict(
             f"folder {self._source} holds {len(families)} kinds of files that could be the data, "
-            f"or a copy of it; give --data one or more of: {'; '.join(choices[:_FAMILIES_SHOWN])}",
+            f"or a copy of it; give --data one or more of: {'; '.join(choices[:_FAMILIES_SHOWN])}"
         )
 
     def _family_of(self, path: str, indexed_series: set[str]) -> str:

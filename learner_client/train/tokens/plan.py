@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import Reason, UsageError, conflict, invalid
 from decoupled_diloco.text import without_credentials
 from learner_client.errors import some_of
 from learner_client.train.settings import MAX_BAD_FRACTION
@@ -54,19 +54,14 @@ class CorpusOptions:
 
     def __post_init__(self) -> None:
         if not 0.0 < self.held_out_fraction < 1.0:
-            raise UsageError(
-                Reason.CONFIG_INVALID,
-                f"held-out fraction {self.held_out_fraction} is not between 0 and 1; 0.05 is usual",
+            raise invalid(
+                f"held-out fraction {self.held_out_fraction} is not between 0 and 1; 0.05 is usual"
             )
         for name, allowed in (("token_dtype", TOKEN_DTYPES), ("corpus_format", _FORMATS)):
             if (value := getattr(self, name)) not in allowed:
-                raise UsageError(
-                    Reason.CONFIG_INVALID, f"{name} is {value!r}; use one of {', '.join(allowed)}"
-                )
+                raise invalid(f"{name} is {value!r}; use one of {', '.join(allowed)}")
         if self.data_weights and self.corpus_format == "packed":
-            raise UsageError(
-                Reason.CONFIG_CONFLICT, "a packed corpus has no weights; leave out corpus_format"
-            )
+            raise conflict("a packed corpus has no weights; leave out corpus_format")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -156,9 +151,8 @@ def _shares(weights: Sequence[str | float], num_sources: int) -> list[float]:
         total = math.nan
     is_valid = 0 < total < math.inf and min(numbers) * TURNS >= total
     if words and not (is_valid and len(numbers) == num_sources):
-        raise UsageError(
-            Reason.CONFIG_INVALID,
+        raise invalid(
             f"data_weights is {','.join(words)!r}; give a number for each of the {num_sources} "
-            f"sources, each at least 1/{TURNS} of their sum, and put patterns in quotes",
+            f"sources, each at least 1/{TURNS} of their sum, and put patterns in quotes"
         )
     return [round(x / total, 8) for x in numbers]

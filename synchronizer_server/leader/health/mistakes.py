@@ -5,10 +5,7 @@ from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
-from decoupled_diloco.values.endings import (
-    LOOP_ADVICE,
-    SCRIPT_ENDED,
-)
+from decoupled_diloco.values.endings import LOOP_ADVICE, SCRIPT_ENDED
 from decoupled_diloco.values.fingerprints import Opening
 from synchronizer_server.core import effects as fx
 from synchronizer_server.core.health.batches import BatchJudge, EpochJudge, ShardUse
