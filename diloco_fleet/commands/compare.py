@@ -31,6 +31,7 @@ from diloco_fleet.report.figures import training_losses, training_windows
 from diloco_fleet.report.lineage import final_blocks, leaderships
 from diloco_fleet.report.plots import new_figure, plot_text, plotted_values, save_figure
 from diloco_fleet.report.records import read_journal
+from diloco_fleet.run_files import FLEET
 from diloco_fleet.view.reading import open_run, read_evidence
 
 if TYPE_CHECKING:
@@ -63,7 +64,8 @@ def command(runs: tuple[str, ...], out: Path, **flags: object) -> None:
     still be running. A RUN may also be the journal of a script that has trained alone, which
     `DILOCO_JOURNAL=alone.jsonl python train.py` writes.
 
-    A held-out loss comes from a run's evaluator, or else from `learner.record_held_out_loss`.
+    A held-out loss comes from a run's evaluator. Alone and under `diloco run`, a script may also
+    pass its own to `learner.record_held_out_loss`.
     """
     compared = [_read(run, flags) for run in runs]
     save_figure(_draw_comparison(compared), out)
@@ -155,6 +157,8 @@ def _settings_in_force(run: Evidence) -> dict[str, object]:
     """A run directory has the settings as given. The hub's also have the first join's choices."""
     settings = {key: x for section in run.settings.values() for key, x in section.items()}
     settings |= from_hub(run.curves, run.run_id).settings.get("run", {})
+    for layout in run.metrics.marks_of(FLEET, "layout"):  # A small model has fewer than were asked.
+        settings["num_fragments"] = layout.values["num_fragments"]
     if settings.get("strategy") == AUTO:  # An earlier release has not stored its choice.
         del settings["strategy"]
     return settings

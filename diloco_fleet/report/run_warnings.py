@@ -49,7 +49,9 @@ class RunWarning:
     @property
     def is_problem(self) -> bool:
         """False if it ended and has cost only time or bandwidth."""
-        return not (self.resolved and self.reason in _PASSING)
+        # The verdict names every crash, and one from outside says nothing about the script.
+        was_killed = self.reason == Reason.LEARNER_FAILED and self.message == "killed by SIGKILL"
+        return not (self.resolved and (self.reason in _PASSING or was_killed))
 
     def __str__(self) -> str:
         notes = f"global step {self.global_step}" + (", resolved" if self.resolved else "")

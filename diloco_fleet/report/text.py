@@ -214,6 +214,9 @@ def _losses(report: Report) -> Iterator[tuple[str, str]]:
     else:
         first, last = map(_number, (report.training_loss_first, report.training_loss_last))
         yield "training loss", f"{first} at the start, {last} at the end"
+    if report.export_command and report.evaluation_loss_after is not None:
+        held_out = Point(report.evaluation_global_step or 0, 0, report.evaluation_loss_after)
+        yield "newest held-out loss", _describe_point(held_out)
     if report.newest_loss:
         yield "newest training loss", _describe_point(report.newest_loss)
     # A copy's token count is older than the run's totals, and would seem to contradict them.

@@ -162,8 +162,8 @@ class Chronicler:
         self.has_news = True
         self._save_soon()
 
-    def _note_crash(self, process: str, cause: str) -> None:
-        step = self._state.committed
+    def _note_crash(self, process: str, cause: str, *, latest: float = math.inf) -> None:
+        step = min(self._state.committed, latest)
         self._note("exit", f"{process} {cause}", process=process, cause=cause, global_step=step)
 
     def _on_start(self, fields: Mapping[str, Any]) -> None:
@@ -198,7 +198,7 @@ class Chronicler:
         learner = self._state.roster.find(name)
         if state is LearnerState.JOINED and learner is not None and learner.is_new_process:
             if own.state in ("training", "silent"):
-                self._note_crash(name, _VANISHED)
+                self._note_crash(name, _VANISHED, latest=own.global_step + 1)  # its last round
             if own.state != "idle":
                 self._note("restart", name, process=name)
             own.state = "idle"

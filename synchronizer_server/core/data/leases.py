@@ -548,12 +548,15 @@ class DataLeases:
         return self.sources[name].count_totals({**self._merged_to, **reported}).merged
 
     def positions(self) -> Mapping[str, tuple[int, int]]:
-        """By learner id: the last reported position in the unnamed source, and its lease's end."""
+        """By learner id: the last reported position, and its lease's end. A mixture has none."""
+        *others, name = self.sources
         found = {}
-        for learner_id, holder in self.unnamed.holders.items():
-            if not holder.leases:
+        for learner_id, holder in self.sources[name].holders.items():
+            if len(others) > 1 or not holder.leases:
                 continue
-            lease_id, position = self._marks[learner_id].newest.unnamed or (0, 0)
+            marks = self._marks[learner_id]
+            places = marks.newest if marks.unsettled else self._merged_to.get(learner_id, Places())
+            lease_id, position = places.find(name) or (0, 0)
             in_use = holder.leases.get(lease_id) or next(iter(holder.leases.values()))
             found[learner_id] = (min(max(position, in_use.start), in_use.stop), in_use.stop)
         return found

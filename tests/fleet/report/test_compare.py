@@ -2,7 +2,7 @@
 
 import math
 import shutil
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from pathlib import Path
 
 import pytest
@@ -13,6 +13,9 @@ from decoupled_diloco.storage.chronicle import Chronicle
 from decoupled_diloco.storage.curve_files import encode_curves
 from decoupled_diloco.values.curves import Curves, Point
 from diloco_fleet.commands import compare
+from diloco_fleet.report.evidence import from_folder
+from diloco_fleet.report.figures import compute_report
+from diloco_fleet.report.text import summary_lines
 from diloco_fleet.run_files import RunFiles
 from learner_client import Learner
 from tests.support.fleet.command_line import diloco, output_of, refused
@@ -80,6 +83,14 @@ def test_settings_are_compared_as_the_hub_has_settled_them():
     assert rows_of("a", "c")[-2] == "strategy balanced layer"
 
 
+def test_the_fragments_are_those_that_the_model_fills():
+    for name, count in (("a", 7), ("b", 12)):
+        write_run(name, 12, [4.0])
+        with RunFiles(Path("runs", name)).metrics_of("fleet").open("a") as journal:
+            journal.write(text(mark("layout", 1.0, num_parameters=99, num_fragments=count)))
+    assert rows_of("a", "b")[-2] == "num_fragments 7 12"
+
+
 def test_the_rounds_of_a_last_sync_do_not_outweigh_the_loss_before_them():
     write_run("a", 12, [4.0])
     trained = [Point(n, 100 * n, 2.0 + n % 2) for n in range(1, 41)]
@@ -99,6 +110,9 @@ def test_without_an_evaluator_the_learners_held_out_losses_are_averaged(figures)
         files.metrics_of(name).write_text(text(*lines))
     assert "held-out loss at the end 3.5" in rows_of("a")
     assert figures[0].axes[2].lines[0].get_xydata().tolist() == [[200, 5.0], [300, 3.5]]
+    files.metrics_of("learner-2").unlink()
+    report = replace(compute_report(from_folder(files.root)), export_command="of a user's script")
+    assert "newest held-out loss 3 at global step 3" in " ".join(str(summary_lines(report)).split())
 
 
 def train_alone(losses):

@@ -109,6 +109,20 @@ async def test_the_address_and_the_store_give_one_report_with_each_crash_and_its
     assert "loss.png" not in (tmp_path / "diloco-report.md").read_text()
 
 
+async def test_kills_are_dated_by_the_last_step_and_are_no_problem_once_the_learner_is_back(clock):
+    settings = make_settings(num_learners=2, startup_wait_s=0.0, grace=False)
+    async with serving(settings=settings, store=DiskStore(Path("store"), "run")) as fleet:
+        a, b = await fleet.seeded("a", "b")
+        await train(fleet, a, clock, 3)
+        await train(fleet, b, clock, 4)
+        await train(fleet, await fleet.learner("a", request_id="after-a-kill"), clock, 1)
+        await fail(fleet, "b", "killed by SIGKILL")
+        await train(fleet, await fleet.learner("b", request_id="again"), clock, 1)
+        _, report = await report_of(fleet.address)
+    assert {x["process"]: x["global_step"] for x in report["crashes"]} == {"a": 3, "b": 8}
+    assert report["problems"] == []
+
+
 async def test_learners_that_train_through_the_leaders_crash_lose_no_goodput(clock):
     async with hub() as fleet:
         (a,) = await fleet.seeded("a")

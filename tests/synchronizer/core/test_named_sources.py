@@ -170,3 +170,15 @@ def test_merged_samples_that_are_leased_again_count_as_merged_twice(leases, star
     leases.grant("a", ONE, "5", "web", 10)
     sums = describe_sources(leases.totals_by_source(), leases)["named_data"]
     assert sums == {"issued": 70, "merged": 34, "open": 36, "returned": 52, "twice": twice}
+
+
+def test_the_status_has_a_position_unless_the_data_is_a_mixture():
+    leases = DataLeases(length=0, lease_length=1)
+    leases.declare(CODE)
+    for request in "12":
+        leases.grant("a", ONE, request, CODE.name, 10)
+    commit(leases, 1, (2, 14))
+    assert leases.positions() == {"a": (14, 20)}
+    leases.declare(WEB)
+    leases.grant("a", ONE, "1", WEB.name, 4)
+    assert leases.positions() == {}
