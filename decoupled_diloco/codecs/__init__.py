@@ -23,25 +23,3 @@ from decoupled_diloco.codecs.chunks import (
     iter_chunks,
     payload_digest,
 )
-
-__all__ = [
-    "AUTO",
-    "AUTO_CODECS",
-    "CHUNK_BYTES",
-    "MAX_CHUNK_BYTES",
-    "MAX_PARTS",
-    "Codec",
-    "Payload",
-    "Stager",
-    "agreed_chunk_bytes",
-    "check_codecs",
-    "chunk_message",
-    "chunk_messages",
-    "codec_in_force",
-    "codec_names",
-    "cut_payload",
-    "get_codec",
-    "iter_chunks",
-    "join_payloads",
-    "payload_digest",
-]

@@ -11,21 +11,3 @@ from decoupled_diloco.layout.parts import (
     TensorSpec,
 )
 from decoupled_diloco.layout.ranges import MAX_SHARDS, Range, Share, ranges_of
-
-__all__ = [
-    "AUTO",
-    "DTYPE_BYTES",
-    "MAX_SHARDS",
-    "Fragment",
-    "Layout",
-    "Piece",
-    "Range",
-    "Role",
-    "Share",
-    "Strategy",
-    "TensorSpec",
-    "build_layout",
-    "first_difference",
-    "layout_in",
-    "ranges_of",
-]
