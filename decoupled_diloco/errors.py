@@ -540,7 +540,4 @@ def conflict(message: str, **details: object) -> UsageError:
 
 def reason_of(code: str) -> Reason:
     """Returns the reason for a code from another process, or ``INTERNAL`` if it is unknown."""
-    try:
-        return Reason(code)
-    except ValueError:
-        return Reason.INTERNAL
+    return Reason(code) if code in Reason else Reason.INTERNAL

@@ -202,7 +202,6 @@ class Faults:
                 "pid": os.getpid(),
             }
             log.write(json.dumps(entry).encode() + b"\n")
-            log.flush()
             return True
 
 

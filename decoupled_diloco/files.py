@@ -37,7 +37,9 @@ def storage_errors(path: Path, doing: str = "using", *, num_bytes: int = 0) -> I
             raise DilocoError(
                 Reason.DISK_FULL, message, path=path, needed_bytes=num_bytes
             ) from error
-        remedy = open_files.remedy_for(error) or "check the path, its permissions and its disk"
+        remedy = "check the path, its permissions and its disk"
+        if error.errno == errno.EMFILE:
+            remedy = open_files.REMEDY
         message = f"{doing} {path} failed: {why}; {remedy}"
         raise DilocoError(Reason.STORAGE_FAILED, message, path=path) from error
 

@@ -92,12 +92,10 @@ class Pool:
 
     def _reuse(self, num_bytes: int) -> mmap.mmap | None:
         """Takes an idle mapping that fits, or else resizes one of a similar size."""
-        fitting = [x for x in self._idle if num_bytes <= len(x) <= num_bytes * 9 // 8]
-        if fitting:
+        if fitting := [x for x in self._idle if num_bytes <= len(x) <= num_bytes * 9 // 8]:
             self._idle.remove(mapping := fitting[-1])  # the newest may still be in the cache
             return mapping
-        near = [x for x in self._idle if _is_near(len(x), num_bytes)]
-        if not near:
+        if not (near := [x for x in self._idle if _is_near(len(x), num_bytes)]):
             return None
         self._idle.remove(mapping := min(near, key=lambda x: abs(len(x) - num_bytes)))
         try:

@@ -1,6 +1,5 @@
 """The limit on open files, which bounds the connections of a server or a rank."""
 
-import errno
 import os
 import resource
 from contextlib import suppress
@@ -57,11 +56,6 @@ def num_open() -> int:
         return len(os.listdir("/dev/fd"))
     except OSError:
         return 0
-
-
-def remedy_for(error: OSError) -> str:
-    """Returns `REMEDY` if this limit caused the error, and otherwise an empty text."""
-    return REMEDY if error.errno == errno.EMFILE else ""
 
 
 def _bounded(limit: int) -> int:

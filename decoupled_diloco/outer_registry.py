@@ -34,8 +34,7 @@ def load_optimizer(name: str) -> Any:  # noqa: ANN401 - `OuterOptimizer.named` h
     from importlib.metadata import entry_points  # noqa: PLC0415 - it slows every start
 
     installed = entry_points(group=ENTRY_POINTS)
-    found = {x.value: x for x in installed if keyword(x.name) == name}
-    if not found:
+    if not (found := {x.value: x for x in installed if keyword(x.name) == name}):
         names = ", ".join(sorted({*BUILT_IN, *(keyword(x.name) for x in installed)}))
         raise _missing(name, f"give one of {names}, or install the package that provides it here")
     if len(found) > 1:

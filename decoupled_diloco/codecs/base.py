@@ -146,9 +146,8 @@ def get_codec(name: str) -> Codec:
     Raises:
         UsageError: ``CONFIG_INVALID``, with the nearest name.
     """
-    codec = _CODECS.get(name)
-    if codec is not None:
-        return codec
+    if name in _CODECS:
+        return _CODECS[name]
     plain = re.sub(r"/\d*", "", name).replace("int2+zstd", "int2")
     near = difflib.get_close_matches(plain, [*codec_names(), AUTO], n=1, cutoff=0.4)
     hint = f"did you mean {near[0]!r}? " if near else ""

@@ -107,24 +107,20 @@ class Stager:
         self._buffer = memoryview(b"")
         self._digest = digest
         self._hash = xxhash.xxh3_128() if len(digest) == _XXH3_BYTES else hashlib.sha256()
-        self._num_bytes = 0
+        self.num_bytes = 0
+        """Bytes received before the first gap: the offset at which a sender resumes."""
         self._ahead: list[tuple[int, int]] = []
         """The sorted, disjoint ranges (start, end) that were received beyond a gap."""
 
     @property
-    def num_bytes(self) -> int:
-        """Bytes received before the first gap: the offset at which a sender resumes."""
-        return self._num_bytes
-
-    @property
     def num_received(self) -> int:
         """Distinct bytes received so far, including those beyond a gap."""
-        return self._num_bytes + sum(end - start for start, end in self._ahead)
+        return self.num_bytes + sum(end - start for start, end in self._ahead)
 
     @property
     def is_whole(self) -> bool:
         """Whether every byte has been received."""
-        return self._num_bytes == self._expected_bytes
+        return self.num_bytes == self._expected_bytes
 
     def add(self, offset: int, data: Payload) -> None:
         """Adds the next chunk.
@@ -135,13 +131,13 @@ class Stager:
             DilocoError: ``OFFSET_MISMATCH`` where ``offset`` is not ``num_bytes`` (which the detail
                 ``expected`` carries), ``OVERSIZED`` where the chunk ends past the claimed size.
         """
-        if offset != self._num_bytes:
+        if offset != self.num_bytes:
             raise DilocoError(
                 Reason.OFFSET_MISMATCH,
-                f"chunk at byte {offset}, but {self._num_bytes} bytes are here; "
-                f"resume at byte {self._num_bytes}",
+                f"chunk at byte {offset}, but {self.num_bytes} bytes are here; "
+                f"resume at byte {self.num_bytes}",
                 offset=offset,
-                expected=self._num_bytes,
+                expected=self.num_bytes,
             )
         self.insert(offset, data)
 
@@ -151,7 +147,7 @@ class Stager:
         Raises:
             DilocoError: ``OVERSIZED`` as `add`; ``MALFORMED`` if it leaves too many gaps.
         """
-        start = max(offset, self._num_bytes)
+        start = max(offset, self.num_bytes)
         end = offset + len(data)
         ahead = self._ahead
         if end > self._expected_bytes:
@@ -160,7 +156,7 @@ class Stager:
             return
         first = bisect.bisect_left(ahead, start, key=lambda x: x[1])
         last = bisect.bisect_right(ahead, end, key=lambda x: x[0])
-        opens_gap = first == last and start > self._num_bytes
+        opens_gap = first == last and start > self.num_bytes
         if opens_gap and len(ahead) > self._expected_bytes // _BYTES_PER_GAP:
             raise DilocoError(
                 Reason.MALFORMED, "the chunks of a payload leave too many gaps; send larger ones"
@@ -170,13 +166,13 @@ class Stager:
         if first < last:
             start = min(start, ahead[first][0])
             end = max(end, ahead[last - 1][1])
-        if start > self._num_bytes:
+        if start > self.num_bytes:
             ahead[first:last] = [(start, end)]
         else:
             del ahead[:last]
             # The chunk is still in the processor's cache, and its copy is not.
             self._hash.update(fresh if len(fresh) == end - start else self._buffer[start:end])
-            self._num_bytes = end
+            self.num_bytes = end
 
     def _write(self, start: int, data: memoryview) -> None:
         if self._adopts and data.readonly and len(data) == self._expected_bytes:
@@ -193,11 +189,11 @@ class Stager:
         Raises:
             DilocoError: ``TRUNCATED`` (more chunks may still follow) or ``CORRUPT``.
         """
-        if self._num_bytes < self._expected_bytes:
+        if self.num_bytes < self._expected_bytes:
             raise DilocoError(
                 Reason.TRUNCATED,
-                f"payload ends at byte {self._num_bytes} of {self._expected_bytes}; resume there",
-                num_bytes=self._num_bytes,
+                f"payload ends at byte {self.num_bytes} of {self._expected_bytes}; resume there",
+                num_bytes=self.num_bytes,
                 expected=self._expected_bytes,
             )
         if self._hash.digest() != self._digest:

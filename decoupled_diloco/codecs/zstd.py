@@ -72,8 +72,7 @@ def unpack(layout: Format, num_elements: int, payload: memoryview, codec: str) -
     """
     if layout.block:
         at = layout.scale_bytes(num_elements)
-        num_bytes = layout.code_bytes(num_elements)
-        codes = _unpack_part(payload[at], payload[at + 1 :], num_bytes, codec)
+        codes = _unpack_part(payload[at], payload[at + 1 :], layout.code_bytes(num_elements), codec)
         return Coded(num_elements, Buffers(*layout, payload[:at], codes))
     width = layout.kind.bits // 8
     at = 1 + (width - 1) * num_elements

@@ -5,8 +5,6 @@ messages number their fields as ``WatchRequest`` and ``WatchResponse`` do, so ei
 from the bytes of the other.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
 from typing import TYPE_CHECKING, Any, cast

@@ -1,7 +1,5 @@
 """Loads the compiled loops, checks their arguments, and runs them slab by slab."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 from array import array

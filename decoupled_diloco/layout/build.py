@@ -15,6 +15,7 @@ import hashlib
 import json
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Final, Protocol
 
 from decoupled_diloco.errors import UsageError
@@ -145,23 +146,17 @@ def layout_in(
         fingerprint: the fingerprint of a layout that was fixed earlier, if any. `AUTO` then picks
             the strategy that reproduces it, and chooses by size only if none does.
     """
-
-    def build(strategy: Strategy) -> Layout:
-        return build_layout(
-            tensors,
-            strategy=strategy,
-            num_fragments=settings.num_fragments,
-            overlap=settings.overlap,
-        )
-
+    build = partial(
+        build_layout, tensors, num_fragments=settings.num_fragments, overlap=settings.overlap
+    )
     if settings.strategy != AUTO:
-        return build(Strategy(settings.strategy))
+        return build(strategy=Strategy(settings.strategy))
     if fingerprint:
         for strategy in (Strategy.BALANCED, Strategy.SUB_TENSOR, Strategy.TENSOR, Strategy.LAYER):
             with contextlib.suppress(UsageError):
-                if (layout := build(strategy)).fingerprint == fingerprint:
+                if (layout := build(strategy=strategy)).fingerprint == fingerprint:
                     return layout
-    return build(choose_strategy(tensors, settings.num_fragments, settings.overlap))
+    return build(strategy=choose_strategy(tensors, settings.num_fragments, settings.overlap))
 
 
 def first_difference(ours: Sequence[TensorSpec], theirs: Sequence[TensorSpec]) -> str | None:

@@ -110,8 +110,7 @@ def _number(component: str) -> int | None:
 
 def natural_key(spec: TensorSpec) -> tuple[list[tuple[int, str]], str]:
     """Orders ``h.2`` before ``h.10``; a total order, since the name itself breaks ties."""
-    parts = spec.name.split(".")
-    numbers = [(_number(part), part) for part in parts]
+    numbers = [(_number(part), part) for part in spec.name.split(".")]
     return [(-1 if n is None else n, part) for n, part in numbers], spec.name
 
 
@@ -119,8 +118,7 @@ def _block_of(spec: TensorSpec) -> tuple[str, int] | None:
     """The transformer block: the first integer component of the name, with what precedes it."""
     parts = spec.name.split(".")
     for index, part in enumerate(parts):
-        number = _number(part)
-        if number is not None:
+        if (number := _number(part)) is not None:
             return ".".join(parts[:index]), number
     return None
 
@@ -167,8 +165,7 @@ def _strided(
     loose: list[int] = []
     units: dict[object, list[int]] = {}
     for index, spec in enumerate(body):
-        block = _block_of(spec)
-        if block is None:
+        if (block := _block_of(spec)) is None:
             loose.append(index)
         else:
             units.setdefault(block if by_block else index, []).append(index)

@@ -149,8 +149,7 @@ class OuterOptimizer:
     def settings(cls, run: RunSettings) -> OuterSettings:
         """Returns the learning rate and momentum of its steps."""
         rate = run.outer_learning_rate
-        momentum = run.outer_momentum
-        return OuterSettings(learning_rate=rate, momentum=momentum, nesterov=True)
+        return OuterSettings(learning_rate=rate, momentum=run.outer_momentum, nesterov=True)
 
     def push(self, push: Push, momentum: Floats) -> Push | Measuring[Push]:
         """Returns what is merged in place of a push. It must not write to its arguments."""

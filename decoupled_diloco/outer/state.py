@@ -2,7 +2,7 @@
 
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
-from typing import Final, Self
+from typing import Any, Final, Self
 
 import numpy as np
 
@@ -76,14 +76,8 @@ class FragmentState:
     def from_named(cls, vectors: dict[str, Floats], *, is_fresh: bool = False) -> FragmentState:
         """Undoes `all_named`. Raises KeyError if one of the three vectors is missing."""
         extra = dict(vectors)
-        published, residual, momentum = map(extra.pop, ("published", "residual", "momentum"))
-        return cls(
-            published=published,
-            residual=residual,
-            momentum=momentum,
-            extra=extra,
-            is_fresh=is_fresh,
-        )
+        named: dict[str, Any] = {x: extra.pop(x) for x in ("published", "residual", "momentum")}
+        return cls(**named, extra=extra, is_fresh=is_fresh)
 
     def within(self, start: int, stop: int) -> FragmentState:
         """Returns the state of a range, without a copy."""

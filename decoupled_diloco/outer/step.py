@@ -104,8 +104,7 @@ class OuterStep:
         update = memory.empty(layout.num_bytes(size), np.uint8).data
         new = (published, residual, momentum)
         target = Coded.of(layout, size, update).buffers
-        slabs = backend.outer_step(old, gradient, numbers, new, target)
-        if slabs is None:
+        if (slabs := backend.outer_step(old, gradient, numbers, new, target)) is None:
             return self._skip(state)
         after = FragmentState(published=published, residual=residual, momentum=momentum)
         after.slabs.append(slabs)

@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple, NoReturn, Self, cast
 
 import grpc
 import grpc.aio
-from google.protobuf import any_pb2
+from google.protobuf.any import pack
 from google.protobuf.message import DecodeError
 from google.rpc import error_details_pb2, status_pb2
 from grpc_status import rpc_status
@@ -445,10 +445,9 @@ def tune_allocator(*, one_heap: bool = False) -> bool:
     glibc, nothing changes.
     """
     try:
-        is_glibc = bool(os.confstr("CS_GNU_LIBC_VERSION"))
+        if not os.confstr("CS_GNU_LIBC_VERSION"):
+            return False
     except ValueError, OSError:
-        return False
-    if not is_glibc:
         return False
     mallopt = ctypes.CDLL(None).mallopt
     wanted = (*_MALLOPT, (-8, 1)) if one_heap else _MALLOPT  # M_ARENA_MAX
@@ -470,11 +469,9 @@ def to_status(error: DilocoError) -> grpc.Status:
         domain=DOMAIN,
         metadata={key: _clip(value, _MAX_DETAIL_BYTES) for key, value in facts},
     )
-    packed = any_pb2.Any()
-    packed.Pack(info)
     code: int = grpc.StatusCode[error.entry.status].value[0]
     message = _clip(error.message, _MAX_MESSAGE_BYTES)
-    return rpc_status.to_status(status_pb2.Status(code=code, message=message, details=[packed]))
+    return rpc_status.to_status(status_pb2.Status(code=code, message=message, details=[pack(info)]))
 
 
 async def abort(context: grpc.aio.ServicerContext[object, object], error: DilocoError) -> NoReturn:

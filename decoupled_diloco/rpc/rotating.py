@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Any
 
 import grpc.aio
 
@@ -23,8 +23,6 @@ from decoupled_diloco.security.handshake import Examiner
 from decoupled_diloco.v1 import admin_pb2_grpc, synchronizer_pb2_grpc
 
 type Stream[T] = grpc.aio.UnaryStreamCall[Any, T] | grpc.aio.StreamStreamCall[Any, T]
-
-_CLOSED: Final = "the connection was closed"
 
 
 @dataclass(slots=True, eq=False)
@@ -181,4 +179,4 @@ def _raise_closed() -> None:
     """Raises ``UNAVAILABLE`` if a closed channel caused the cancellation, not the caller."""
     task = asyncio.current_task()
     if task is not None and not task.cancelling():
-        raise DilocoError(Reason.UNAVAILABLE, _CLOSED) from None
+        raise DilocoError(Reason.UNAVAILABLE, "the connection was closed") from None

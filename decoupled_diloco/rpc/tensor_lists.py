@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from typing import Any, Final
 
 import zstandard
-from google.protobuf.message import DecodeError
+from google.protobuf.message import DecodeError, Message
 
 from decoupled_diloco.layout.parts import check_num_tensors, impossible
 from decoupled_diloco.rpc.channel import MAX_MESSAGE_BYTES
@@ -30,7 +30,7 @@ _ITEMS_PER_FRAME: Final = 2048
 _CHARACTERS_PER_FRAME: Final = 1 << 19
 _TEXT: Final = "export_names_json"
 """A text that may name every tensor too, and is packed with the lists."""
-_FIELDS: Final = {
+_FIELDS: Final[dict[type[Message], tuple[str, ...]]] = {
     JoinRequest: ("tensors", "frozen"),
     JoinResponse: ("shared_frozen",),
     GetRunResponse: ("tensors", "unshared_parameters"),
@@ -98,9 +98,7 @@ def unpacked[Listing: (JoinRequest, JoinResponse, GetRunResponse)](message: List
     return message
 
 
-def _parts_of[Listing: (JoinRequest, JoinResponse, GetRunResponse)](
-    message: Listing,
-) -> Iterator[tuple[str, Any]]:
+def _parts_of(message: Message) -> Iterator[tuple[str, Any]]:
     """Yields the name of a field with each consecutive part of its value."""
     sizes = dict.fromkeys(_FIELDS[type(message)], _ITEMS_PER_FRAME)
     for name, size in (sizes | {_TEXT: _CHARACTERS_PER_FRAME}).items():
@@ -109,5 +107,5 @@ def _parts_of[Listing: (JoinRequest, JoinResponse, GetRunResponse)](
             yield name, values[at : at + size]
 
 
-def _num_items[Listing: (JoinRequest, JoinResponse, GetRunResponse)](message: Listing) -> int:
+def _num_items(message: Message) -> int:
     return sum(len(getattr(message, name)) for name in _FIELDS[type(message)])

@@ -111,15 +111,14 @@ def tensors_from(messages: Iterable[types_pb2.TensorSpec]) -> list[TensorSpec]:
     roles = {wire: role for role, wire in _ROLES.items()}
     found = []
     for message in messages:
-        role = roles.get(message.role)
-        if role is None:
+        if message.role not in roles:
             raise malformed(f"tensor {message.name!r} has role {message.role}")
         found.append(
             TensorSpec(
                 name=message.name,
                 shape=tuple(message.shape),
                 dtype=message.dtype,
-                role=role,
+                role=roles[message.role],
                 aliases=tuple(message.aliases),
             )
         )

@@ -4,6 +4,7 @@ import datetime
 import ipaddress
 import re
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
@@ -339,10 +340,8 @@ def is_host(name: str) -> bool:
 
 
 def _general_name(host: str) -> x509.GeneralName:
-    try:
+    with suppress(ValueError):
         return x509.IPAddress(ipaddress.ip_address(host))
-    except ValueError:
-        pass
     if not is_host(host):
         raise invalid(f"host is {host!r}; give a DNS name or an address, without port")
     return x509.DNSName(host)

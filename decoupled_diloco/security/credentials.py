@@ -138,8 +138,7 @@ class Security:
         Returns:
             The validity of the current certificates; empty in plaintext.
         """
-        material = self.material
-        if material is None:
+        if (material := self.material) is None:
             return {}
         with self._lock:
             for subject, validity in material.validities.items():
@@ -155,8 +154,7 @@ class Security:
         Raises:
             UsageError: CONFIG_CONFLICT if no authority is configured.
         """
-        material = self.material
-        if material is None:
+        if (material := self.material) is None:
             return None
         if material.for_channels is None:
             raise conflict(
@@ -179,8 +177,7 @@ class Security:
             UsageError: CONFIG_CONFLICT where certificate, key or authorities are missing, or the
                 certificate is for clients alone.
         """
-        files = self._files
-        if files is None:
+        if (files := self._files) is None:
             return None
         last = files.current()
 

@@ -107,7 +107,7 @@ def _content(path: Path) -> bytes:
         UsageError: CONFIG_INVALID.
     """
     try:
-        with open(path, "rb", opener=_open_at_once) as file:
+        with open(path, "rb", opener=lambda x, flags: os.open(x, flags | os.O_NONBLOCK)) as file:
             if not stat.S_ISREG(os.fstat(file.fileno()).st_mode):
                 raise invalid(f"{path} is not a regular file")
             content = file.read(_MAX_BYTES + 1)
@@ -118,10 +118,6 @@ def _content(path: Path) -> bytes:
     if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
         raise invalid(f"{path} is in UTF-16; save it as UTF-8")
     return content.removeprefix(codecs.BOM_UTF8)
-
-
-def _open_at_once(path: str, flags: int) -> int:
-    return os.open(path, flags | os.O_NONBLOCK)
 
 
 def _unreadable(error: OSError, path: Path | None = None) -> UsageError:

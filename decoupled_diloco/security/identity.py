@@ -245,8 +245,7 @@ def identify(
     pems = tuple(auth_context.get("x509_pem_cert", ()))
     named = _of_certificate(pems[0]) if any(pems) else None
     if tokens is not None and (token := bearer_token(metadata)) is not None:
-        shown = tokens.owner(token)
-        if shown is None:
+        if (shown := tokens.owner(token)) is None:
             raise unauthenticated("the bearer token is unknown to this synchronizer")
         if named is None:
             return Identity(*shown, Proof.TOKEN)

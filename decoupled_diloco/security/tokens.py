@@ -78,8 +78,7 @@ class KnownTokens:
 def _read_table(content: bytes, path: Path) -> Table:
     table: Table = {}
     for number, line in enumerate(content.decode(errors="replace").splitlines(), start=1):
-        words = line.partition("#")[0].split()
-        if not words:
+        if not (words := line.partition("#")[0].split()):
             continue
         owner = parse_typed_principal(words[0])
         digest = _DIGEST.fullmatch(" ".join(words[1:]))

@@ -241,16 +241,14 @@ class BufferReceiver:
             DilocoError: MALFORMED, OFFSET_MISMATCH, OVERSIZED, CORRUPT.
         """
         header = self._header
-        data = chunk.data
-        if not data:
+        if not (data := chunk.data):
             raise malformed("an empty chunk of buffers")
         self._stager.add(chunk.offset_bytes, data)
         if not self._stager.is_whole:
             return None
-        payload = bytes(self._stager.finish())
         return BufferSet(
             global_step=header.global_step,
-            payload=payload,
+            payload=bytes(self._stager.finish()),
             digest=header.digest,
             constants=constants_in(header),
         )

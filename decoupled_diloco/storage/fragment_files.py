@@ -31,7 +31,7 @@ BLOCK_BYTES: Final = 1 << 12
 MIN_DIRECT_BYTES: Final = 1 << 20
 """Smaller files are written through the page cache."""
 
-_MAX_LINE_BYTES: Final = 4096
+MAX_LINE_BYTES: Final = 4096
 _SHA256_DIGITS: Final = 64
 
 
@@ -202,7 +202,7 @@ class LogEntry:
 
 def read_entry(file: BufferedIOBase) -> LogEntry:
     """Reads a log entry."""
-    header = file.readline(_MAX_LINE_BYTES)
+    header = file.readline(MAX_LINE_BYTES)
     facts = _unseal(header)
     num_bytes = facts.get("gradient_bytes")
     checksum = facts.get("gradient_checksum")
@@ -213,7 +213,7 @@ def read_entry(file: BufferedIOBase) -> LogEntry:
 
 def read_entry_base(file: BufferedIOBase) -> tuple[Version, int]:
     """Reads only the base of a log entry, and the size of its gradient in bytes."""
-    header = file.readline(_MAX_LINE_BYTES)
+    header = file.readline(MAX_LINE_BYTES)
     return LogEntry.parse(header, b"").base, file.seek(0, 2) - len(header)
 
 

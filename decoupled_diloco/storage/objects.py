@@ -458,7 +458,6 @@ def _errors(url: Url, doing: str) -> Iterator[None]:
 def _explained(error: Exception, url: Url, doing: str) -> DilocoError:
     why = str(getattr(error, "strerror", None) or error).rstrip(".") or type(error).__name__
     failed = f"{doing} {url} failed: {why}"
-    is_s3 = url.scheme in _S3
     kinds = {cls.__name__ for cls in type(error).__mro__}
     if kinds & _NO_CREDENTIALS:
         remedy = "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or AWS_PROFILE"
@@ -467,12 +466,10 @@ def _explained(error: Exception, url: Url, doing: str) -> DilocoError:
         remedy = "check the credentials, and that they may list, read, write and delete there"
         return UsageError(Reason.PERMISSION_DENIED, f"{failed}; {remedy}", path=url)
     if _lacks_bucket(error) or "ParamValidationError" in kinds:
-        remedy = "create the bucket or correct the URL"
-        return invalid(f"{failed}; {remedy}", path=url)
-    endpoint = "AWS_ENDPOINT_URL" if is_s3 else "the server's address"
+        return invalid(f"{failed}; create the bucket or correct the URL", path=url)
+    endpoint = "AWS_ENDPOINT_URL" if url.scheme in _S3 else "the server's address"
     if isinstance(error, ValueError) and why.startswith("Invalid endpoint"):
-        remedy = f"write {endpoint} like https://host:port"
-        return invalid(f"{failed}; {remedy}", path=url)
+        return invalid(f"{failed}; write {endpoint} like https://host:port", path=url)
     if kinds & _UNREACHABLE:
         remedy = f"check {endpoint}, and that the network allows this process to reach it"
         return DilocoError(Reason.UNAVAILABLE, f"{failed}; {remedy}", path=url)

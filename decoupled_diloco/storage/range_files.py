@@ -33,7 +33,6 @@ _NAME: Final = re.compile(
     r"shard-(\d{1,3})-of-(\d{1,3})\.fragment-(\d{4,18})\.term-(\d{8,20})\.step-(\d{10,20})"
     r"\.(entry|checkpoint)"
 )
-_MAX_LINE_BYTES: Final = 4096
 
 
 class Position(NamedTuple):
@@ -85,9 +84,8 @@ class RangeFile(NamedTuple):
         if (match := _NAME.fullmatch(name)) is None:
             return None
         shard, num_shards, fragment, term, global_step = map(int, match.groups()[:-1])
-        share = Share(shard, num_shards)
         position = Position(term, global_step)
-        return cls(share, fragment, position, match[6] == "entry")
+        return cls(Share(shard, num_shards), fragment, position, match[6] == "entry")
 
 
 class Rebuilt(NamedTuple):
@@ -138,7 +136,7 @@ def using(path: Path | str) -> Iterator[None]:
 
 def read_facts(checkpoint: RangeFile, content: BufferedIOBase) -> tuple[int, str]:
     """Reads the size and checksum in a checkpoint's first line. Call it within `using`."""
-    facts = unseal(content.readline(_MAX_LINE_BYTES), (SHARDED_FORMAT,))
+    facts = unseal(content.readline(fragment_files.MAX_LINE_BYTES), (SHARDED_FORMAT,))
     if facts["name"] != checkpoint.name:
         raise ValueError(f"it was written as {facts['name']}")
     return facts["num_bytes"], facts["content_checksum"]

@@ -5,7 +5,6 @@ further lines in the same way, so neither disk nor memory grows with the steps a
 """
 
 import json
-import os
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
@@ -16,6 +15,7 @@ from typing import Any, Final, Self, TextIO, get_args
 
 import msgspec
 
+from decoupled_diloco.files import fsync_path
 from decoupled_diloco.telemetry.blocks import EvaluationBlock, RoundBlock, StepBlock, condensed
 from decoupled_diloco.telemetry.records import (
     MAX_PROBLEMS,
@@ -210,10 +210,8 @@ def open_journal(journal: Path) -> Iterator[tuple[Summary, Iterator[Line]]]:
 def _save(summary: Summary, journal: Path) -> None:
     # The name is fixed, so that a process that exits here leaves at most one such file.
     temporary = journal.with_name(f".{journal.name}.summary.tmp")
-    with temporary.open("w", encoding="utf-8") as file:
-        file.write(summary.to_json())
-        file.flush()
-        os.fsync(file.fileno())
+    temporary.write_text(summary.to_json(), encoding="utf-8")
+    fsync_path(temporary)
     temporary.replace(summary_path(journal))
 
 

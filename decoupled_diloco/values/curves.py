@@ -126,10 +126,8 @@ class Curves:
         new = sorted(values.keys() - evaluations.keys(), key=lambda name: (len(name), name))
         dropped = set(new[MAX_NAMES - len(evaluations) :])
         for name, value in sorted(values.items()):
-            if name in dropped:
-                continue
             curve = evaluations.get(name, ())
-            if not curve or curve[-1].global_step <= step:
+            if name not in dropped and (not curve or curve[-1].global_step <= step):
                 point = Point(step, num_tokens, value if math.isfinite(value) else math.nan)
                 evaluations[name] = (*_until(curve, step - 1), point)
         return replace(self, evaluations=evaluations).thin_out(MAX_EVALUATIONS, MAX_POINTS)

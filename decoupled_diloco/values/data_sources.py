@@ -4,6 +4,7 @@ import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, fields, replace
 from itertools import pairwise
+from operator import attrgetter
 from typing import Any, Final
 
 from decoupled_diloco.errors import conflict
@@ -142,12 +143,8 @@ class DataSource:
 
     def has_order_of(self, other: DataSource) -> bool:
         """Whether each position holds the same sample in both, given the same name and seed."""
-        return (
-            self.length == other.length
-            and self.block_size == other.block_size
-            and self.open_blocks == other.open_blocks
-            and self.growth == other.growth
-        )
+        order_of = attrgetter("length", "block_size", "open_blocks", "growth")
+        return order_of(self) == order_of(other)
 
     def find_growth_from(self, earlier: DataSource) -> int | None:
         """Returns the position at which it grew from ``earlier``; None if it did not."""

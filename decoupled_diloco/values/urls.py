@@ -26,24 +26,21 @@ class Url:
     def __post_init__(self) -> None:
         text = self.text
         if _SECRETS.search(text):
-            problem = (
+            raise invalid(
                 "a URL of object storage must hold no password or query; give credentials in the "
                 "environment, such as AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
             )
-        elif text.startswith(("http://", "https://")):
-            problem = (
+        if text.startswith(("http://", "https://")):
+            raise invalid(
                 f"{text} is a web address; write s3://BUCKET/FOLDER, and give the server in "
                 "AWS_ENDPOINT_URL"
             )
-        elif not _URL.fullmatch(text) or re.search(r"[*\[]|::", text):
-            problem = (
+        if not _URL.fullmatch(text) or re.search(r"[*\[]|::", text):
+            raise invalid(
                 f"{text!r} is not a URL of object storage; write it like s3://BUCKET/FOLDER, "
                 "without wildcards, and pass it as a string instead of a Path"
             )
-        else:
-            object.__setattr__(self, "text", text.rstrip("/"))
-            return
-        raise invalid(problem)
+        object.__setattr__(self, "text", text.rstrip("/"))
 
     def __str__(self) -> str:
         return self.text

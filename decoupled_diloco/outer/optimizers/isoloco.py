@@ -61,8 +61,7 @@ class Tile(NamedTuple):
     def of(self, vector: Floats) -> Floats:
         """Returns it as a view of fp32 [n], transposed if it has more rows than columns."""
         shape = (self.rows, self.columns)
-        strides = (4 * self.stride, 4)
-        view: Floats = np.ndarray(shape, np.float32, vector, 4 * self.start, strides)
+        view: Floats = np.ndarray(shape, np.float32, vector, 4 * self.start, (4 * self.stride, 4))
         return view.T if self.rows > self.columns else view
 
 
