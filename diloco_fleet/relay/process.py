@@ -86,8 +86,7 @@ def _advertised(settings: ServerSettings, port: int) -> str:
     if address.host not in _ANY_HOST:
         return str(address._replace(port=address.port or port))
     if settings.advertise:
-        why = (
+        raise conflict(
             f"learners cannot connect to {address.host}; give this relay's address with --advertise"
         )
-        raise conflict(why)
     return f"{socket.gethostname()}:{port}"

@@ -148,9 +148,8 @@ class RangeCopy:
         return next((x for x in later if x.base and x.base.digest == version.digest), None)
 
     def _prune(self) -> None:
-        kept = sorted(self._deltas.values(), key=lambda x: Position.of(x.result))[
-            -self._num_retained :
-        ]
+        oldest_first = sorted(self._deltas.values(), key=lambda x: Position.of(x.result))
+        kept = oldest_first[-self._num_retained :]
         while len(kept) > 1 and not saves_bytes(kept):
             del kept[0]
         self._deltas = {x.result: x for x in kept}

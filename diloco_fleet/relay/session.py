@@ -122,9 +122,8 @@ class Session(Obeying):
                 self.on_assignment(self)
                 self._outbox.put_nowait(shard_pb2.ControlResponse(number=number, info=self._info()))
             case "expect":
-                self._answer(
-                    number, self.inbox(request.expect.shard).expect(number, request.expect)
-                )
+                inbox = self.inbox(request.expect.shard)
+                self._answer(number, inbox.expect(number, request.expect))
             case "sum":
                 self._sum(number, request.sum)
             case "forget":
@@ -170,18 +169,15 @@ class Session(Obeying):
             total = inbox.merger.site_sum(fragment, [x for _, x in pushes], weights, norms)
             return encode(total, pushes[0][0].encoding.codec, compress=order.compress)
 
-        async def send() -> None:
-            await self._send(number, order.name, *await self.runner.submit(compute))
-
-        self._sums[number] = self._spawn(send())
+        self._sums[number] = self._spawn(self._send(number, order.name, compute))
 
     async def _send(
         self,
         number: int,
         name: shard_pb2.ExpectRange,
-        encoding: types_pb2.Encoding,
-        payload: Payload,
+        compute: Callable[[], tuple[types_pb2.Encoding, Payload]],
     ) -> None:
+        encoding, payload = await self.runner.submit(compute)
         self._outbox.put_nowait(shard_pb2.ControlResponse(number=number, encoding=encoding))
         header = pb.PushHeader(
             learner_id=name.learner_id,

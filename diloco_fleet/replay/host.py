@@ -104,11 +104,10 @@ class LocalHost:
         if kind == "begin":
             self._processes[process_id] = self._begin(entry, brought)
         process = self._processes[process_id]
-        fragments = self._layout.fragments
         if kind == "apply":
             self._apply(process, entry.apply, brought[VECTOR])
         elif kind == "discard":
-            for fragment, base in zip(fragments, process.bases, strict=True):
+            for fragment, base in zip(self._layout.fragments, process.bases, strict=True):
                 process.trainee.parameters.write_fragment(fragment, base)
         else:
             process.trainee.follow(entry)
@@ -158,8 +157,7 @@ class LocalHost:
             base = parameters.local_view_of(layout.fragments[p], process.bases[p])
             local = vector_of(parameters, layout, p)
             process.pushed.setdefault(p, {})[copy.local_step] = local
-            vector = outer_gradient(base, local)
-            self._copies[copy] = {VECTOR: torch.from_numpy(vector.dense())}
+            self._copies[copy] = {VECTOR: torch.from_numpy(outer_gradient(base, local).dense())}
             return
         state = {_INNER + k: v for k, v in process.trainee.inner_state.capture().items()}
         if copy.kind is Kind.WHOLE:

@@ -70,9 +70,8 @@ def setup_for(
 
 def _check_shipped(script: Script, trainer_json: str) -> None:
     follows = [x for x in script.actions if isinstance(x, Follow)]
-    others = {x.process_id for x in follows} - {
-        x.process_id for x in follows if x.entry.HasField("trainer")
-    }
+    shipped = {x.process_id for x in follows if x.entry.HasField("trainer")}
+    others = {x.process_id for x in follows} - shipped
     if others or not trainer_json:
         raise UsageError(
             Reason.NOT_REPLAYABLE,

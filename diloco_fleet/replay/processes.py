@@ -138,18 +138,15 @@ class ProcessHost:
 
     def close(self) -> None:
         """Ends the processes that are left."""
-        while self._spare:
-            self._spare.pop().close()
-        while self._children:
-            self._children.popitem()[1].close()
+        for child in (*self._spare, *self._children.values()):
+            child.close()
 
 
 def _serve(connection: Connection) -> None:
     (settings, data, device, threads), _ = _receive(connection)
     use_threads(threads)
     trainer = ShippedTrainer(setup_of(RunSettings(**settings), Path(data)), device)
-    layout = layout_in(trainer.setup.run, trainer().parameters.tensors)
-    host = LocalHost(trainer, layout)
+    host = LocalHost(trainer, layout_in(trainer.setup.run, trainer().parameters.tensors))
     process_id = ProcessId("", 0)
     while True:
         message, tensors = _receive(connection)

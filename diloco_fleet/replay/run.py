@@ -159,10 +159,8 @@ class _Stage:
                 "strategy, or a tape with the same number",
             )
         self._script = script
-        self._may_mix_releases = any(
-            isinstance(action, Merge) and is_plain(action.term.platform)
-            for action in script.actions
-        )
+        merges = (x for x in script.actions if isinstance(x, Merge))
+        self._may_mix_releases = any(is_plain(x.term.platform) for x in merges)
         self._instead = instead
         self._settings: dict[int, RunSettings] = {}
         self._host = host or LocalHost(trainer, layout)
@@ -208,7 +206,6 @@ class _Stage:
     def _merge(self, merge: Merge) -> None:
         term = merge.term.term
         step = merge.round.global_step
-        p = merge.round.fragment
         if self._instead is not None:
             self._settings[term] = self._instead(step)
         elif term not in self._settings:
@@ -219,11 +216,9 @@ class _Stage:
             kept = self._merged(merge)
         else:
             kept = _Kept(self._merged_as_released(merge))
-        names = ", ".join(
-            f"{x.process_id.learner_id} at step {x.local_step}" for x, _ in merge.pushes
-        )
-        what = f"term {term}, from {names or 'a roll-back'}"
-        self._keep(name_of(p, term, step), kept, what)
+        pushes = (f"{x.process_id.learner_id} at step {x.local_step}" for x, _ in merge.pushes)
+        what = f"term {term}, from {', '.join(pushes) or 'a roll-back'}"
+        self._keep(name_of(merge.round.fragment, term, step), kept, what)
 
     def _merged(self, merge: Merge) -> _Kept:
         round_ = merge.round

@@ -191,10 +191,8 @@ def _subtracted_copies(process_id: ProcessId, known: Known) -> Iterator[Copy]:
 def _origin_of(process_id: ProcessId, begin: Begin) -> Copy | None:
     if begin.HasField("saved"):
         saved = saved_trace(begin.saved)
-        number = saved.first + len(saved.entries)
-        return Copy(
-            ProcessId(process_id.learner_id, saved.process), Kind.WHOLE, saved.local_step, number
-        )
+        saver = ProcessId(process_id.learner_id, saved.process)
+        return Copy(saver, Kind.WHOLE, saved.local_step, saved.first + len(saved.entries))
     if begin.donor_id:
         return Copy(ProcessId(begin.donor_id, begin.donor_process), Kind.INNER, begin.donor_step)
     return None
@@ -219,16 +217,12 @@ class _Writer:
         while copies:
             copy = copies.pop()
             process_id = copy.process_id
-            is_new = (
-                process_id not in self._wanted
-                and process_id in traces
-                and traces[process_id].entries
-            )
-            if is_new and (origin := _origin_of(process_id, traces[process_id].entries[0].begin)):
-                self._origins[process_id] = origin
-                copies.append(origin)
-            if is_new:
-                self._wanted[process_id].update(_subtracted_copies(process_id, traces[process_id]))
+            known = traces.get(process_id, Known())
+            if process_id not in self._wanted and known.entries:
+                if origin := _origin_of(process_id, known.entries[0].begin):
+                    self._origins[process_id] = origin
+                    copies.append(origin)
+                self._wanted[process_id].update(_subtracted_copies(process_id, known))
             self._wanted[process_id].add(copy)
 
     def write(self) -> Script:
@@ -352,20 +346,17 @@ class _Writer:
             self._follow(process_id, cursor, entry)
         self._train(process_id, cursor, copy.local_step)
         self._script.actions.append(copy)
-        is_push = copy.kind is Kind.PUSH
-        if is_push:
+        if copy.kind is Kind.PUSH:
             cursor.pushed.setdefault(copy.number, set()).add(copy.local_step)
-        self._held_at[copy] = (
-            cursor.held[copy.number : copy.number + 1] if is_push else cursor.held[:]
-        )
+            self._held_at[copy] = cursor.held[copy.number : copy.number + 1]
+        else:
+            self._held_at[copy] = cursor.held[:]
 
     def _train(self, process_id: ProcessId, cursor: _Cursor, local_step: int) -> None:
         if local_step < cursor.local_step:
             raise self._refusal(f"{process_id} goes back to local step {local_step}")
-        if local_step > cursor.local_step:
-            self._script.actions.append(
-                Train(process_id, local_step - cursor.local_step, cursor.newest[1])
-            )
+        if num_steps := local_step - cursor.local_step:
+            self._script.actions.append(Train(process_id, num_steps, cursor.newest[1]))
             cursor.local_step = local_step
 
     def _follow(self, process_id: ProcessId, cursor: _Cursor, entry: TraceEntry) -> None:
@@ -374,9 +365,8 @@ class _Writer:
         name = None
         if kind == "apply":
             applied = entry.apply
-            name = self._made(
-                name_of(applied.fragment, applied.term, applied.global_step), str(process_id)
-            )
+            name = name_of(applied.fragment, applied.term, applied.global_step)
+            self._made(name, str(process_id))
             if applied.pushed_step not in {0, *cursor.pushed.pop(name.fragment, ())}:
                 raise self._refusal(
                     f"{process_id} builds on its push of local step {applied.pushed_step}, which "

@@ -97,10 +97,9 @@ class _LeasedWindows:
         self._setup = setup
         self._num_samples = 0
         self._next = (-1, 0)
-        self._length = setup.corpus.info.num_samples(setup.trainer.sequence_length)
-        self._window_at = leased_order(
-            setup.corpus, setup.trainer.sequence_length, setup.trainer.seed
-        )
+        sequence_length = setup.trainer.sequence_length
+        self._length = setup.corpus.info.num_samples(sequence_length)
+        self._window_at = leased_order(setup.corpus, sequence_length, setup.trainer.seed)
 
     def next_batch(self) -> Batch | None:
         trainer = self._setup.trainer
