@@ -120,8 +120,9 @@ def test_restart_keeps_a_changed_table_but_not_a_redrawn_or_trained_buffer(tmp_p
 
 def test_constant_that_a_site_computes_for_itself_stays_the_runs_after_a_restart():
     with synchronizer() as fleet:
-        for name, base in (("a", 1e4), ("b", 2e4), ("a", 1e4), ("b", 2e4)):
+        for turn, (name, base) in enumerate([("a", 1e4), ("b", 2e4)] * 2):
             model = with_table(base, 0)
+            torch.manual_seed(turn)  # The leader refuses sites that draw the same batches.
             with Learner(model, address=fleet.address, learner_id=name) as learner:
                 assert model.scale == 1e4
                 last = learner.global_step + 2
