@@ -1,5 +1,6 @@
 """Parses synchronizer addresses, both configured ones and those received from peers."""
 
+import contextlib
 from collections.abc import Iterable, Sequence
 from itertools import islice
 from typing import Final
@@ -44,10 +45,8 @@ def usable_addresses(named: Iterable[str], security: Security) -> tuple[str, ...
     for text in islice(named, _MAX_READ):
         if len(text) > _MAX_CHARACTERS:
             continue
-        try:
+        with contextlib.suppress(UsageError):
             address = parse_address(text.strip())
-        except UsageError:
-            continue
-        if address.port and (beyond or is_loopback(address)):
-            found.append(str(address))
+            if address.port and (beyond or is_loopback(address)):
+                found.append(str(address))
     return tuple(dict.fromkeys(found))

@@ -11,6 +11,9 @@ from decoupled_diloco.errors import UsageError, invalid
 
 SERVICES: Final = ("signals", "watchdog", "data_position")
 
+CHECKS: Final = ("stale_weights", "undone_updates", "weight_copies", "equal_replicas")
+"""They protect the model, so every level includes them."""
+
 GUESSES: Final = (
     "script_ending",
     "similar_data",
@@ -19,18 +22,12 @@ GUESSES: Final = (
     "schedule_length",
     "fine_tuning",
     "trainer_stages",
-    "stale_weights",
-    "undone_updates",
-    "weight_copies",
-    "equal_replicas",
+    *CHECKS,
     "frozen_changes",
     "same_batches",
     "skipped_steps",
 )
 """The other names that are accepted. Only those in `BEHAVIORS` have an effect."""
-
-CHECKS: Final = ("stale_weights", "undone_updates", "weight_copies", "equal_replicas")
-"""They protect the model, so every level includes them."""
 
 BEHAVIORS: Final = (*SERVICES, "same_batches", *CHECKS)
 
@@ -80,8 +77,7 @@ def _invalid(value: object, item: str) -> UsageError:
     if item.startswith(tuple(f"{level}{sign}" for level in _LEVELS for sign in "+-")):
         remedy = "separate the entries with commas, as in all,-signals"
     elif not close:
-        names = ", ".join(BEHAVIORS)
-        remedy = f"give all or none, and then +NAME or -NAME for any of: {names}"
+        remedy = f"give all or none, and then +NAME or -NAME for any of: {', '.join(BEHAVIORS)}"
     elif close[0] in _LEVELS:
         remedy = f"did you mean {close[0]}?"
     else:

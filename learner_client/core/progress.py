@@ -37,11 +37,8 @@ class ProgressMeter:
     @contextmanager
     def tracking(self) -> Iterator[None]:
         """Counts this thread's calls of `note_progress`, even from inside a user's callback."""
-        token = _TRACKING.set(self)
-        try:
+        with _TRACKING.set(self):
             yield
-        finally:
-            _TRACKING.reset(token)
 
 
 def note_progress() -> None:

@@ -102,13 +102,8 @@ class Choice(NamedTuple):
 
 def best_source(offers: Iterable[Offer], recover: str) -> Choice:
     """Ranks the sources. A learner asks again whenever it learns more, or a source fails."""
-    found = {offer.source: offer for offer in offers}
-    if recover == "params":
-        found = {
-            k: x
-            for k, x in found.items()
-            if k not in (StateSource.OWN, StateSource.OTHER, StateSource.PEER)
-        }
+    unused = (StateSource.OWN, StateSource.OTHER, StateSource.PEER) if recover == "params" else ()
+    found = {offer.source: offer for offer in offers if offer.source not in unused}
     if StateSource.DECLARED in found:
         return Choice(StateSource.DECLARED, "it has called load_state_dict or assume_restored")
     if exact := next((source for source in EXACT if source in found), None):
@@ -137,9 +132,10 @@ def _beats_script(file: Offer, script: Offer) -> bool:
 
 
 def _checkpoint_or_peer(file: Offer, peer: Offer | None, recover: str) -> Choice:
-    if file.source is not StateSource.OTHER and recover != "peer":
+    is_own = file.source is not StateSource.OTHER
+    if is_own and recover != "peer":
         return Choice(file.source, f"recover is {recover}")
-    if file.source is not StateSource.OTHER and file.age_syncs < RECENT_SYNCS:
+    if is_own and file.age_syncs < RECENT_SYNCS:
         return Choice(file.source, f"that is less than {RECENT_SYNCS} syncs old")
     if peer is None:
         return Choice(file.source, "no peer gave its state")
@@ -148,11 +144,7 @@ def _checkpoint_or_peer(file: Offer, peer: Offer | None, recover: str) -> Choice
         return Choice(file.source, "that was trained over more global steps than the peer's state")
     seconds, num_syncs = peer.wait
     is_long = seconds > _LONG_S and num_syncs > _LONG_SYNCS
-    if (
-        file.source is not StateSource.OTHER
-        and is_long
-        and file.age_syncs <= _AGE_PER_WAIT * num_syncs
-    ):
+    if is_own and is_long and file.age_syncs <= _AGE_PER_WAIT * num_syncs:
         return Choice(
             file.source,
             f"that is {file.age_syncs:.1f} syncs old, and a peer's state would "

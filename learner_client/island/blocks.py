@@ -178,9 +178,7 @@ class Vector:
             overlap[owned, rank] += num_elements
         free_ranks = {x.shard for x in ranges}
         owners = dict[Range, int]()
-        for owned, rank in sorted(
-            overlap, key=lambda pair: (-overlap[pair], pair[0].start, pair[1])
-        ):
+        for owned, rank in sorted(overlap, key=lambda x: (-overlap[x], x[0].start, x[1])):
             if rank in free_ranks and owned not in owners:
                 owners[owned] = rank
                 free_ranks.remove(rank)

@@ -332,10 +332,9 @@ def part_payload(
     part: Part, encoding: types_pb2.Encoding, payload: bytes | memoryview, shards: Sequence[str]
 ) -> RangePayload:
     """Returns an encoded part in the form that `Routes.upload` needs."""
-    address = shards[part.elements.shard] if shards else ""
     return RangePayload(
         shard=part.elements.shard,
-        address=address,
+        address=shards[part.elements.shard] if shards else "",
         encoding=encoding,
         payload=payload,
         part=part.number,

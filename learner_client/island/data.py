@@ -5,6 +5,7 @@ import functools
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator
+from dataclasses import dataclass
 from typing import Final
 
 import numpy as np
@@ -53,37 +54,32 @@ class BlockDealer:
         return [samples[x] for x in order.tolist()]
 
 
+@dataclass(eq=False)
 class IslandData:
     """The type of ``Island.data``. All ranks must call its methods, on the training thread.
 
-    Args:
-        batch_groups: the ranks that share each batch, and so get the same samples.
-        leased: returns the learner's leased data. Only rank 0 calls it.
-        on_end: a collective that is called when the data has ended.
-
     Attributes:
+        _batch_groups: the ranks that share each batch, and so get the same samples.
+        _leased: returns the learner's leased data. Only rank 0 calls it.
+        _on_end: a collective that is called when the data has ended.
         ignores_epochs: as in ``LeasedData``. The value on rank 0 counts.
         group: the index of this rank's group, and the number of groups.
     """
 
-    def __init__(
-        self,
-        ranks: Ranks,
-        batch_groups: BatchGroups,
-        leased: Callable[[], LeasedData],
-        on_end: Callable[[], object],
-    ) -> None:
-        self._ranks = ranks
-        self._batch_groups = batch_groups
-        self._leased = leased
-        self._on_end = on_end
+    _ranks: Ranks
+    _batch_groups: BatchGroups
+    _leased: Callable[[], LeasedData]
+    _on_end: Callable[[], object]
+
+    def __post_init__(self) -> None:
         self._dealer = BlockDealer()
         self.ignores_epochs = False
-        own_group = next(i for i, group in enumerate(batch_groups) if ranks.rank in group)
-        self.group = own_group, len(batch_groups)
+        groups = self._batch_groups
+        own_group = next(i for i, group in enumerate(groups) if self._ranks.rank in group)
+        self.group = own_group, len(groups)
         # A rank reports its failure on a separate connection, because rank 0 may be inside a
         # collective then. Rank 0 checks that connection when it leaves the run.
-        self._failures = ranks.new_star()
+        self._failures = self._ranks.new_star()
         self._has_failed = False
 
     def batch(

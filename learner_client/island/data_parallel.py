@@ -116,12 +116,8 @@ def combine_steps(steps: Sequence[Step], groups: BatchGroups) -> Step:
         if size and (loss := _loss_of([steps[rank] for rank in group])) is not None
     ]
     mean = sum(n * loss for n, loss in losses) / sum(n for n, _ in losses) if losses else None
-    num_samples = (
-        sum(max(sample_counts[rank] for rank in group) for group in groups)
-        if sample_counts
-        else None
-    )
-    return sum(group_tokens), mean, num_samples
+    group_samples = (max(sample_counts[rank] for rank in group) for group in groups)
+    return sum(group_tokens), mean, sum(group_samples) if sample_counts else None
 
 
 def _loss_of(steps: Sequence[Step]) -> float | None:

@@ -77,9 +77,8 @@ class PeerRegistry(Registry):
     def outgoing(self, donate: pb.Donate) -> OutgoingTensors:
         """Has the ranks copy the optimizer's state for a peer, and returns its sender."""
         stream = Handle[ByteStream]()
-        return self._transfers.outgoing(
-            stream, self._ranks.run(self._copy_for_peer, stream), donate
-        )
+        notes = self._ranks.run(self._copy_for_peer, stream)
+        return self._transfers.outgoing(stream, notes, donate)
 
     def incoming(self, header: pb.RecoverHeader, max_bytes: int, errand: Errand) -> Incoming:
         """Returns the receiver of a peer's state. The ranks allocate once its shapes are known."""
@@ -183,12 +182,8 @@ class PeerRegistry(Registry):
             shapes = {key: shape for key, shape, _ in specs}
             if is_sharded_alike:
                 # A tensor that only some of the donor's ranks had goes to the same ranks here.
-                holders = notes["holders"]
-                shapes = {
-                    key: shape
-                    for key, shape in shapes.items()
-                    if key not in holders or self._rank in holders[key]
-                }
+                absent = {key for key, ranks in notes["holders"].items() if self._rank not in ranks}
+                shapes = {key: shape for key, shape in shapes.items() if key not in absent}
             optimizer = self._optimizer  # An unknown one may keep state for any parameter.
             optimized_names = self._own_shards if optimizer is None else optimizer.local_names()
             shards = {name: x for name, x in self._own_shards.items() if name in optimized_names}

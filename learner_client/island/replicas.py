@@ -336,12 +336,8 @@ class _FirstStep:
             return set()
         before = self._counts
         self._counts = self._count()
-        return {
-            rank
-            for group, count in self._counts.items()
-            if count != before.get(group, 0)
-            for rank in group
-        }
+        used = (group for group, count in self._counts.items() if count != before.get(group, 0))
+        return {rank for group in used for rank in group}
 
     def _count(self) -> dict[tuple[int, ...], float]:
         """Returns `_count_collectives`. After one failure it stays empty, and warns no more."""
@@ -376,11 +372,8 @@ def _pair_replicas(parameters: IslandParameters, names: Sequence[str]) -> list[P
 
 def _samples_of(pair: Pair, rows: Sequence[_RankSamples]) -> list[list[Floats]]:
     """Returns the samples ``before``, ``used`` and ``after`` of each of two replicas."""
-    decoded = []
-    for replica in pair:
-        row = rows[replica.rank]
-        decoded.append([_decode(x[replica.name]) for x in (row.before, row.used, row.after)])
-    return decoded
+    named = ((replica.name, rows[replica.rank]) for replica in pair)
+    return [[_decode(x[name]) for x in (row.before, row.used, row.after)] for name, row in named]
 
 
 def _find_linked_ranks(rank: int, peers: Sequence[Sequence[int]]) -> set[int]:

@@ -37,12 +37,9 @@ class StateKinds:
         group_of = functools.cache(_group_of)
         for key, tensor in self._local.items():
             name = parameter_of(key)
-            belongs_to_parameter = name in model.boxes
-            group = (
-                group_of(model.sharding_of(name), self._box_of(key))
-                if belongs_to_parameter
-                else everyone
-            )
+            group = everyone
+            if name in model.boxes:  # The state belongs to a parameter.
+                group = group_of(model.sharding_of(name), self._box_of(key))
             if group and tensor.numel():
                 self._groups.setdefault(group, []).append(key)
         keys = [key for each in self._groups.values() for key in each]
@@ -53,11 +50,7 @@ class StateKinds:
         summaries = {group: self._summarize(group, keys) for group, keys in self._groups.items()}
         # After this all-gather, a group agrees if its summary appears once for each member.
         counts = Counter(x for row in self._ranks.share([*summaries.values()]) for x in row)
-        differing = (
-            group
-            for group, summary in summaries.items()
-            if not summary or counts[summary] != len(group)
-        )
+        differing = (group for group, x in summaries.items() if not x or counts[x] != len(group))
         digests = {key: self._digests[key] for group in differing for key in self._groups[group]}
         return {key: _kind_of(x, digests.get(key, "")) for key, x in self._local.items()}
 

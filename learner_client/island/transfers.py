@@ -84,16 +84,9 @@ def gather(call: Call, routing: Routing, flat: Tensor, vector: Tensor | None = N
     if vector is None:
         vector = host_vector(routing.size, flat.dtype)
     # Contiguous blocks are received straight into the range, and others into a buffer.
-    direct = {
-        source: _view_contiguous(vector, blocks)
-        for source, blocks in sources.items()
-        if source != rank and _are_contiguous(blocks)
-    }
-    scattered = {
-        source: blocks
-        for source, blocks in sources.items()
-        if source != rank and source not in direct
-    }
+    others = {source: blocks for source, blocks in sources.items() if source != rank}
+    direct = {k: _view_contiguous(vector, x) for k, x in others.items() if _are_contiguous(x)}
+    scattered = {source: blocks for source, blocks in others.items() if source not in direct}
     packed = _split_by_rank(host_vector(size_of(scattered), flat.dtype), scattered)
     call.exchange(sends.items(), (direct | packed).items())
     if own_flat is not None:

@@ -1,5 +1,6 @@
 """Determines a learner's id from its settings, its certificate, a pool of ids or its id file."""
 
+import contextlib
 import dataclasses
 import fcntl
 import glob
@@ -225,12 +226,10 @@ def take(path: Path, flags: int = os.O_RDONLY | os.O_DIRECTORY) -> bool:
         descriptor = os.open(path, flags, 0o666)
     except OSError:
         return False
-    try:
+    with contextlib.suppress(OSError):
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         if os.path.samestat(os.fstat(descriptor), path.stat()):
             _taken.append(descriptor)
             return True
-    except OSError:
-        pass
     os.close(descriptor)
     return False

@@ -241,10 +241,8 @@ class _Server(socketserver.ThreadingMixIn, WSGIServer):
         with self._lock:
             if len(self._open) - len(self._late) >= _MOST_AT_ONCE:
                 self._make_room(time.monotonic())
-            is_full = (
-                len(self._open) - len(self._late) >= _MOST_AT_ONCE
-                or len(self._open) >= _MOST_THREADS
-            )
+            num_active = len(self._open) - len(self._late)
+            is_full = num_active >= _MOST_AT_ONCE or len(self._open) >= _MOST_THREADS
             if not is_full:
                 self._open[request] = time.monotonic()
         if is_full:

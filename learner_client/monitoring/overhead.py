@@ -76,6 +76,6 @@ class OverheadMeter:
             num_steps=self.num_steps,
             last_s=self._samples[-1] if self._samples else 0.0,
             median_s=ordered[len(ordered) // 2],
-            p99_s=ordered[min(len(ordered) - 1, len(ordered) * 99 // 100)],
+            p99_s=ordered[len(ordered) * 99 // 100],
             share=self.inside_s / self.loop_s if self.loop_s > 0.0 else 0.0,
         )

@@ -63,11 +63,9 @@ class FrozenChanges:
             return
         names, copy = self._pending
         self._pending = None
-        changed = []
-        for name, sample in zip(names, copy.result(), strict=True):
-            now = sample.float()
-            if _differ(self._first_samples.setdefault(name, now), now):
-                changed.append(name)
+        samples = {name: x.float() for name, x in zip(names, copy.result(), strict=True)}
+        self._first_samples = samples | self._first_samples
+        changed = [name for name, now in samples.items() if _differ(self._first_samples[name], now)]
         if changed:
             self._names = set()
             self._first_samples = {}

@@ -7,7 +7,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
-from decoupled_diloco.errors import UsageError, conflict, invalid
+from decoupled_diloco.errors import conflict, invalid
 from learner_client.model.inner_state import InnerState, OptimizerState
 from learner_client.model.optimizers import hookable_layers
 from learner_client.model.weight_copies import WeightCopiesAdapter
@@ -35,19 +35,19 @@ class StepHooks:
         weight_copies: WeightCopiesAdapter | None,
     ) -> None:
         if (optimizer is None) != (tokens_per_step is None):
-            raise _conflict(
+            raise conflict(
                 "give optimizer and tokens_per_step together, since merges are weighted by tokens; "
                 "or neither, and call learner.step(num_tokens=...) after each optimizer step"
             )
         self._hooked: OptimizerState | None = None
         if optimizer is not None:
             if not isinstance(model, nn.Module):
-                raise _conflict("optimizers are hooked for an nn.Module only; call learner.step")
+                raise conflict("optimizers are hooked for an nn.Module only; call learner.step")
             self._hooked = OptimizerState(model, optimizer, weight_copies=weight_copies)
             last = self._hooked.optimizers[-1]
             self._layers = hookable_layers(last)
             if not self._layers:
-                raise _conflict(
+                raise conflict(
                     f"{type(last).__name__} runs no step hooks; leave out optimizer and "
                     "tokens_per_step, pass inner_state=OptimizerState(model, optimizer), and call "
                     "learner.step(num_tokens=...) after each optimizer step"
@@ -105,11 +105,7 @@ class StepHooks:
     def check_unhooked(self) -> None:
         """Raises ``CONFIG_CONFLICT`` if ``learner.step`` is called while hooks are attached."""
         if self._handles:
-            raise _conflict(
+            raise conflict(
                 "optimizer.step is hooked, so learner.step would count this step twice; leave out "
                 "the call, or optimizer and tokens_per_step"
             )
-
-
-def _conflict(message: str) -> UsageError:
-    return conflict(message)

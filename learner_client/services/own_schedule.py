@@ -93,6 +93,7 @@ class _Record:
         return count + max(min(strides, default=unknown_stride), 0)
 
 
+@dataclass(eq=False)
 class OwnSchedule:
     """Records and restores the schedulers of a process's optimizers. Every rank has one.
 
@@ -102,19 +103,15 @@ class OwnSchedule:
         is_optimizer_loaded: whether the script has loaded a checkpoint of its own before the join.
     """
 
-    def __init__(
-        self,
-        script: Script,
-        optimizers: Sequence[Optimizer],
-        progress: Callable[[], RunProgress],
-        passes: Callable[[], Passes],
-    ) -> None:
+    _script: Script
+    _optimizers: Sequence[Optimizer]
+    _progress: Callable[[], RunProgress]
+    _passes: Callable[[], Passes]
+
+    def __post_init__(self) -> None:
         self.num_calls = self._stepped_in_call = self._searched_in_call = 0
         self.is_rate_computed = False
-        self._passes = passes
-        self._script = script
-        self._optimizers = [each for each in optimizers if hasattr(each, "param_groups")]
-        self._progress = progress
+        self._optimizers = [each for each in self._optimizers if hasattr(each, "param_groups")]
         self._record: _Record | None = None  # None while it is off.
         self._previous: _Record | None = None
         self._of_peer: _Record | None = None
@@ -180,11 +177,8 @@ class OwnSchedule:
             if not count or (self._is_stage and name not in record.origins):
                 record.origins[name] = fleet_steps - count  # It belongs to a later stage.
             target = int((fleet_steps - record.origins.get(name, 0)) * record.stride(name))
-            if (
-                target > count
-                and not record.origins.get(name)
-                and (length := self._find_length(scheduler, fleet_steps))
-            ):
+            may_overrun = target > count and not record.origins.get(name)
+            if may_overrun and (length := self._find_length(scheduler, fleet_steps)):
                 target = min(target, int(length * self._progress().share))
             if target > count:
                 behind[scheduler] = target
@@ -379,10 +373,7 @@ class OwnSchedule:
 def _list_scheduler_classes() -> set[type]:
     """Returns PyTorch's and DeepSpeed's scheduler classes, with all that derive from them."""
     roots: list[type] = object.__subclasses__()
-    kinds: list[type] = [
-        LRScheduler,
-        *(kind for kind in roots if getattr(kind, "__module__", "") == DEEPSPEED_MODULE),
-    ]
+    kinds = [LRScheduler, *(x for x in roots if getattr(x, "__module__", "") == DEEPSPEED_MODULE)]
     for kind in kinds:
         kinds.extend(kind.__subclasses__())
     return set(kinds)

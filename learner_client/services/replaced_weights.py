@@ -58,9 +58,8 @@ class ReplacedWeights(WeightObserver):
         self._parameters = parameters
         self._warn = warn
         named = parameters.named
-        names = [name for name, each in named.items() if each.requires_grad and is_source(each)]
-        names = [name for name in names if local_tensor(named[name]).numel()]
-        self._all_names = names
+        trained = (name for name, each in named.items() if each.requires_grad and is_source(each))
+        self._all_names = names = [name for name in trained if local_tensor(named[name]).numel()]
         # Biases and norms say little: they are close to 0 or to 1 in every model.
         names = [name for name in names if named[name].ndim > 1] or names
         self._names = names[: -1 : math.ceil(len(names) / _NUM_TENSORS) or 1] + names[-1:]

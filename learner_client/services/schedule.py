@@ -8,7 +8,7 @@ from typing import Any, Final, SupportsFloat
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import ChainedScheduler, LRScheduler, ReduceLROnPlateau
 
-from decoupled_diloco.errors import UsageError, conflict, invalid
+from decoupled_diloco.errors import conflict, invalid
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.endings import OWN_SCHEDULE_ADVICE, RunProgress
 from learner_client.checkpoint.schedulers import (
@@ -147,7 +147,7 @@ class GlobalSchedule:
                 "as scheduler_steps"
             )
         if self._stated_steps < 1:
-            raise _conflict(
+            raise conflict(
                 f"the schedule has {self._stated_steps} steps, and total_global_steps is 0 in a "
                 "run with total_tokens or epochs; give it any length, such as 10000, which is then "
                 "spread over the run"
@@ -174,7 +174,7 @@ class GlobalSchedule:
             return
         # A scheduler that is also in ``stateful`` may have gone back with the run.
         if self._left_at is not None and self._positions() > self._left_at:
-            raise _conflict(
+            raise conflict(
                 "the Learner steps the scheduler, once per global step; take scheduler.step() out "
                 "of the loop"
             )
@@ -228,7 +228,3 @@ class GlobalSchedule:
 
     def _positions(self) -> list[int]:
         return [step_of(scheduler) for scheduler in self._schedulers]
-
-
-def _conflict(message: str) -> UsageError:
-    return conflict(message)

@@ -56,14 +56,10 @@ class LoopProbe:
 
     def read_rate(self) -> float | None:
         """Returns the groups' highest rate. It skips rates on a GPU, to avoid waiting for it."""
-        highest = None
-        for optimizer in self._optimizers:
-            for group in getattr(optimizer, "param_groups", ()):
-                rate = group.get("lr")
-                is_readable = isinstance(rate, (int, float)) or _is_host_scalar(rate)
-                if is_readable and math.isfinite(rate := float(rate)):
-                    highest = rate if highest is None else max(highest, rate)
-        return highest
+        groups = (x for each in self._optimizers for x in getattr(each, "param_groups", ()))
+        rates = [group.get("lr") for group in groups]
+        readable = [float(x) for x in rates if isinstance(x, (int, float)) or _is_host_scalar(x)]
+        return max(filter(math.isfinite, readable), default=None)
 
 
 def _is_host_scalar(value: object) -> bool:

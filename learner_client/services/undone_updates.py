@@ -108,11 +108,8 @@ class SurvivalCheck:
         """
         if self._probe is not None and self._probe.name in names:
             self._probe = None
-        if (
-            self._probe is None
-            and self._steps_to_next_check <= 0
-            and read().numel() >= _MIN_ELEMENTS
-        ):
+        is_due = self._probe is None and self._steps_to_next_check <= 0
+        if is_due and read().numel() >= _MIN_ELEMENTS:
             self._probe = _Probe(fragment, name, read, [])
             self._probe.take_sample()
 

@@ -149,9 +149,8 @@ class Watchdog:
     def _set_backstop(self, *, is_on: bool) -> None:
         """Lets a native timer end the process if a hang holds the GIL and stops this thread too."""
         if self._timeout_s and is_on:
-            faulthandler.dump_traceback_later(
-                self._timeout_s + _BACKSTOP_S, exit=True, file=_STDERR
-            )
+            limit_s = self._timeout_s + _BACKSTOP_S
+            faulthandler.dump_traceback_later(limit_s, exit=True, file=_STDERR)
         elif self._timeout_s:
             faulthandler.cancel_dump_traceback_later()
 

@@ -260,9 +260,7 @@ class BufferSync:
         return theirs | changed  # A checkpoint may hold older values of either.
 
     def _select_merged(self, fetched: Fetched) -> Tensors:
-        return {
-            name: fetched.tensors[name] for name in self._merged_names if name in fetched.tensors
-        }
+        return {k: fetched.tensors[k] for k in self._merged_names if k in fetched.tensors}
 
     def _offer_final(self) -> Future[Fetched]:
         """Queues the final offer, once, and returns the fetch of the run's final buffers."""
@@ -481,9 +479,7 @@ class BufferSync:
             self._export_names,
         )
         initial = self._initial_digests
-        constants = (
-            name for name in tensors if digest_of_weights(tensors[name]) == initial.get(name)
-        )
+        constants = (k for k, x in tensors.items() if digest_of_weights(x) == initial.get(k))
         return replace(encoded, constants=frozenset(map(_checksum, constants)))
 
     async def _receive(self, link: LearnerLink, merge_wait_s: float) -> Fetched:

@@ -317,10 +317,8 @@ def _keeps_steps_in_place(parameters: Parameters) -> TypeGuard[ModuleParameters]
 
 def outer_gradient(base: torch.Tensor, local: torch.Tensor, feedback: Term | None = None) -> Sum:
     """Returns ``base - local + feedback``, all fp32 [n] on the CPU, computed as it is encoded."""
-    terms = [Term(floats_of(local), factor=-1.0)]
-    if feedback is not None:
-        terms.append(feedback)
-    return Sum(floats_of(base), *terms)
+    further = () if feedback is None else (feedback,)
+    return Sum(floats_of(base), Term(floats_of(local), factor=-1.0), *further)
 
 
 class Values(NamedTuple):

@@ -112,7 +112,6 @@ class Donor:
             await cancel(self._task)
 
     async def _donate(self, link: LearnerLink, donate: pb.Donate, grant: Grant) -> None:
-        learner_id = link.name
         self._donation = donation = _Donation(link, donate, grant)
         if self._registry is None:
             donation.copied.set_result(None)  # Declines the request.
@@ -123,11 +122,11 @@ class Donor:
                 async for _ in responses:
                     raise DilocoError(Reason.MALFORMED, "a donor was sent inner state")
         except DilocoError as error:
-            _LOG.info("%s: could not send inner state to a peer: %s", learner_id, error)
+            _LOG.info("%s: could not send inner state to a peer: %s", link.name, error)
         except Exception:
-            _LOG.exception("%s: could not send inner state to a peer", learner_id)
+            _LOG.exception("%s: could not send inner state to a peer", link.name)
         else:
-            _LOG.info("%s: sent %d bytes of inner state to a peer", learner_id, donation.num_bytes)
+            _LOG.info("%s: sent %d bytes of inner state to a peer", link.name, donation.num_bytes)
         finally:
             donation.close()
             if self._donation is donation:  # A newer request may have replaced it.

@@ -123,11 +123,10 @@ async def _next_in_time(responses: AsyncIterator[pb.RecoverResponse]) -> pb.Reco
 
 
 def window_sets(num_bytes: int, num_lanes: int, window_bytes: int) -> Iterator[list[range]]:
-    """Yields the byte ranges of the windows that travel at the same time, in order of lane."""
+    """Returns the byte ranges of the windows that travel at the same time, in order of lane."""
     starts = range(0, num_bytes, window_bytes)
     windows = (range(start, min(start + window_bytes, num_bytes)) for start in starts)
-    while concurrent := list(itertools.islice(windows, num_lanes)):
-        yield concurrent
+    return map(list, itertools.batched(windows, num_lanes, strict=False))
 
 
 class LaneSender(OutgoingTensors, ABC):

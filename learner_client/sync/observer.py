@@ -188,8 +188,7 @@ class Observer:
                     stager.begin(response.header)
                 elif kind == "chunk":
                     self._num_chunks += 1
-                    staged = stager.add_chunk(response.chunk)
-                    if staged is not None:
+                    if (staged := stager.add_chunk(response.chunk)) is not None:
                         await self._apply(staged.fragment, staged.result, staged)
                 elif kind == "caught_up" and len(self._held) == self._layout.num_fragments:
                     clock = response.caught_up.clock

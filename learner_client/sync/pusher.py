@@ -88,24 +88,21 @@ class _Push:
                 self.limit.reschedule(self.expires_at)
 
 
+@dataclass(eq=False)
 class Pusher:
     """Runs the pushes of one learner.
 
-    Args:
-        link: the learner's connection and shared state.
-        on_connection_lost: called when the leader rejects the learner itself, or no longer leads.
-        notify: queues a message on the report stream.
+    Attributes:
+        _link: the learner's connection and shared state.
+        _on_connection_lost: called when the leader rejects the learner itself, or no longer leads.
+        _notify: queues a message on the report stream.
     """
 
-    def __init__(
-        self,
-        link: LearnerLink,
-        on_connection_lost: Callable[[DilocoError], None],
-        notify: Callable[[pb.ReportRequest], None],
-    ) -> None:
-        self._notify = notify
-        self._link = link
-        self._on_connection_lost = on_connection_lost
+    _link: LearnerLink
+    _on_connection_lost: Callable[[DilocoError], None]
+    _notify: Callable[[pb.ReportRequest], None]
+
+    def __post_init__(self) -> None:
         self._feedback = Feedback[Residual]()
         self._uplink = Uplink()
         self._was_last_accepted = True
@@ -178,10 +175,9 @@ class Pusher:
             pb.PUSH_KIND_SEED, grant, term=grant.term, fragment=fragment.index, encoding=encoding
         )
         response = await self.deliver(header, payload)
-        if response.outcome == pb.PUSH_OUTCOME_ACCEPTED:
-            return True
         reason = reason_of(response.reason)
-        if reason is Reason.DUPLICATE:  # An earlier attempt has arrived.
+        # After a duplicate, an earlier attempt has arrived.
+        if response.outcome == pb.PUSH_OUTCOME_ACCEPTED or reason is Reason.DUPLICATE:
             return True
         if reason in (Reason.NOT_ASKED, Reason.ALREADY_MERGED):
             return False

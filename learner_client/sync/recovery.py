@@ -153,9 +153,8 @@ class Recoverer:
             _LOG.info("%s: keeping the checkpoint's inner state: %s", learner_id, failure)
             return
         had_peer = self._num_attempts > 1 or "donor" in failure.details
-        level = (
-            logging.WARNING if had_peer or failure.reason is not Reason.NO_DONOR else logging.INFO
-        )
+        is_alone = failure.reason is Reason.NO_DONOR and not had_peer
+        level = logging.INFO if is_alone else logging.WARNING
         _LOG.log(level, "%s: starting with only the published parameters: %s", learner_id, failure)
 
     async def _recover(self, grant: Grant) -> DilocoError | None:

@@ -14,7 +14,7 @@ import copy
 import logging
 from collections.abc import AsyncGenerator, Callable, Hashable, Sequence
 from contextlib import aclosing, nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
 
@@ -67,28 +67,22 @@ class _Route:
     was_unreachable: bool = False
 
 
+@dataclass(eq=False)
 class Routes:
     """Routes one learner's pushes and watches.
 
-    Args:
-        dial: opens a transport to an address from the leader, or raises if that is not allowed.
-        arrivals: advances when a download gets further into a fragment than any earlier one.
-
     Attributes:
+        _dial: opens a transport to an address from the leader, or raises if that is not allowed.
+        _arrivals: advances when a download gets further into a fragment than any earlier one.
         num_chunks: chunks of updates received so far, from any source.
     """
 
-    def __init__(
-        self,
-        name: str,
-        leader: Transport,
-        dial: Callable[[str], Transport],
-        arrivals: ProgressMeter | None = None,
-    ) -> None:
-        self._arrivals = arrivals or ProgressMeter()
-        self._name = name
-        self._leader = leader
-        self._dial = dial
+    _name: str
+    _leader: Transport
+    _dial: Callable[[str], Transport]
+    _arrivals: ProgressMeter = field(default_factory=ProgressMeter)
+
+    def __post_init__(self) -> None:
         self.num_chunks = 0
         self._routes: dict[str, _Route] = {}
         self._pushing: dict[tuple[str, int], asyncio.Event] = {}

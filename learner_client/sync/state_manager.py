@@ -108,6 +108,7 @@ class StateManager:
             )
         self._learner_id = learner_id = exchange.learner_id
         self._exchange = exchange
+        self._warn = exchange.connection.warn
         self._options = options
         self._registry = registry
         self._data = data
@@ -460,12 +461,8 @@ class StateManager:
         exchange = self._exchange
         last_step = self._last_complete_step
         self._last_complete_step = None
-        if (
-            self._writer is None
-            or last_step is None
-            or exchange.connection.failure
-            or self._is_state_discarded
-        ):
+        is_obsolete = exchange.connection.failure or self._is_state_discarded
+        if self._writer is None or last_step is None or is_obsolete:
             return
         if self._required_registry.can_capture:  # An island's other ranks may be gone.
             # Host memory holds one copy, so first write a snapshot's copy and drop a donation's.
@@ -590,8 +587,7 @@ class StateManager:
         folder = self._options.client.checkpoints
         branch_step, _ = self._exchange.grant.branch_point
         # A learner that has never trained and arrives within the first sync has lost nothing.
-        num_fragments = len(core.versions)
-        first_late_step = 1 if core.local_step > 0 else num_fragments
+        first_late_step = 1 if core.local_step > 0 else len(core.versions)
         is_mid_run = core.global_step >= first_late_step
         if not is_mid_run or (registry is not None and registry.is_stateless):
             return
@@ -631,9 +627,6 @@ class StateManager:
         folder = self._options.client.checkpoints
         return f", and {folder} has no checkpoint of this learner; check that it outlives restarts"
 
-    def _warn(self, reason: Reason, message: str) -> None:
-        self._exchange.connection.warn(reason, message)
-
     def _report_problems(self, reason: Reason) -> None:
         """Warns once of each problem in saving or restoring the script's further objects."""
         for problem in sorted(self._required_registry.objects.problems - self._reported_problems):
@@ -650,8 +643,7 @@ def _check_options(options: LearnerOptions, recover: str, registry: Registry | N
                 "inner_state=OptimizerState(model, optimizer)"
             )
     if recover not in RECOVER_MODES:
-        modes = ", ".join(RECOVER_MODES)
-        raise invalid(f"recover is {recover!r}; one of {modes}")
+        raise invalid(f"recover is {recover!r}; one of {', '.join(RECOVER_MODES)}")
     if recover != "params" and registry is None:
         raise conflict(
             f"recover={recover!r} needs an inner state; give "

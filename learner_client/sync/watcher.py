@@ -119,9 +119,8 @@ class Prefetcher[T]:
 
     async def result(self, header: pb.UpdateHeader) -> T:
         """Returns the ranges for the header that was yielded last. Raises what ``fetch`` raises."""
-        if header.fragment in self._started:
-            return await self._started.pop(header.fragment)
-        return await self._fetch(header)
+        started = self._started.pop(header.fragment, None)
+        return await (started or self._fetch(header))
 
     async def read_ahead(self, responses: Responses) -> Responses:
         """Yields the same messages, and raises the stream's error after the last of them."""
@@ -192,8 +191,7 @@ class Watcher:
         It returns the newest published copy, if the learner has one. Otherwise training has not
         begun, and it returns the candidate.
         """
-        vector = self.vector(fragment.index)
-        if vector is None:
+        if (vector := self.vector(fragment.index)) is None:
             vector = self._link.exchange.bases.get(fragment.index)
         return await self._read_candidate(fragment) if vector is None else vector
 
@@ -244,11 +242,9 @@ class Watcher:
             # Without a version to build on, the next watch gets the whole fragment.
             self._held.pop(int(fragment), None)
             self._candidates.pop(int(fragment), None)
-            if error.reason is Reason.DIGEST_MISMATCH:
+            if is_wrong := error.reason is Reason.DIGEST_MISMATCH:
                 self._link.exchange.counts.on_digest_mismatch()
-                _LOG.error("%s: %s", learner_id, error)
-            else:
-                _LOG.warning("%s: %s", learner_id, error)
+            _LOG.log(logging.ERROR if is_wrong else logging.WARNING, "%s: %s", learner_id, error)
         elif error.reason in _STREAM_BROKEN:
             _LOG.warning(
                 "%s: the stream of updates is broken, watching again: %s", learner_id, error

@@ -120,8 +120,7 @@ class Worker:
         return not self._thread.is_alive()
 
     def _call_soon(self, callback: Callable[[], None]) -> None:
-        loop = self._loop
-        if loop is None:
+        if (loop := self._loop) is None:
             # The loop has not started. It checks the events when it does.
             callback()
             return
@@ -389,8 +388,7 @@ class Worker:
             self._wake.clear()
             for notice in self._take_notices(grant):
                 yield notice
-            report = self._exchange.take_report()
-            if report is not None:
+            if (report := self._exchange.take_report()) is not None:
                 step = self._link.encode_report(report)
                 notes.add(step, self._exchange.signals.loaders)
                 try:

@@ -368,9 +368,7 @@ class LeaderSearch:
         all_failed = len(errors) == len(probes)
         reasons = {error.reason for error in errors}
         are_alike = len(reasons) == 1 and reasons <= _CREDENTIAL_ERRORS | {Reason.UNIMPLEMENTED}
-        if all_failed and (
-            len(probes) == 1 or are_alike or all(is_fatal(error) for error in errors)
-        ):
+        if all_failed and (len(probes) == 1 or are_alike or all(map(is_fatal, errors))):
             return errors[0]
         at_least = f" term {self.leadership.highest} or later" if self.leadership.highest else ""
         return DilocoError(

@@ -36,9 +36,7 @@ class Runtime:
 
     async def offload[T](self, work: Callable[[], T]) -> T:
         """Runs blocking work in a thread, or inline if ``has_threads`` is False."""
-        if self.has_threads:
-            return await asyncio.to_thread(work)
-        return work()
+        return await asyncio.to_thread(work) if self.has_threads else work()
 
     async def back_off(self, backoff: Backoff) -> None:
         """Counts a failure, and waits before the next attempt."""
