@@ -380,9 +380,8 @@ class LeaseCore:
     @property
     def may_announce(self) -> bool:
         """Whether we lead a term that may be announced. See `ForcedPromotion.begun`."""
-        return self.role is Role.LEADING and (
-            not self.is_forced or self.promotion.begun == self.term
-        )
+        has_begun = not self.is_forced or self.promotion.begun == self.term
+        return self.role is Role.LEADING and has_begun
 
     def may_publish(self, now: float) -> bool:
         """Whether we may publish: we hold the lease or lead by a forced promotion."""
@@ -431,9 +430,7 @@ class LeaseCore:
 
     def tick(self, now: float) -> list[Effect]:
         """Polls the lease store when due, with at most one request in flight."""
-        if self._asking_since is not None and now < self._asking_since + self.timeout_s:
-            return []
-        if now < self._next_at:
+        if now < max(self.wake_at(), self._next_at):
             return []
         renews = self.may_announce and not self.yields
         return [self._ask(RenewLease() if renews else ReadLease(), now)]
@@ -501,10 +498,7 @@ class LeaseCore:
 
     def on_peers(self, peers: Collection[Peer], now: float) -> list[Effect]:
         """Handles the states reported by the peers that answered."""
-        effects: list[Effect] = []
-        for peer in peers:
-            if peer.leads is not None:
-                effects += self.on_claim(peer.leads)
+        effects = [x for peer in peers if peer.leads for x in self.on_claim(peer.leads)]
         self._is_asking_peers = False
         reading = self._surveyed
         self._surveyed = None
@@ -754,9 +748,8 @@ class LeaseCore:
             self._refuse_in_time(Reason.STORE_LOST, _NO_KNOWN_STORE, now)
 
     def _acquire(self, now: float, surveyed_term: int | None = None) -> list[Effect]:
-        self._requested_term = max(
-            1 + max(self._stored_term, self._used_term()), self._requested_term
-        )
+        next_term = 1 + max(self._stored_term, self._used_term())
+        self._requested_term = max(next_term, self._requested_term)
         self.why_waiting = f"requesting the lease for term {self._requested_term}"
         return [self._ask(AcquireLease(self._requested_term, surveyed_term), now)]
 

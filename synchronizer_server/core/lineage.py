@@ -65,9 +65,7 @@ class Lineage:
         Older versions stop being valid bases. Rebasing an outer gradient from one of them would
         bring the discarded content back.
         """
-        chain = self._chains[fragment]
-        chain.clear()
-        chain.append(version)
+        self._chains[fragment] = deque([version], maxlen=self._num_retained + 1)
         self._origins[fragment] = version
 
     def has_had(self, fragment: int, version: Version, term: int) -> bool:
@@ -90,10 +88,9 @@ class Lineage:
             return Ancestry.STALE if older else Ancestry.CURRENT
         if not older and any(v.digest == version.digest for v in chain):
             return Ancestry.RETAINED
-        ours = {(v.term, v.global_step) for v in chain}
-        foreign = (version.term, version.global_step) in ours
-        newer = (version.term, version.global_step) > (chain[-1].term, chain[-1].global_step)
-        return Ancestry.FOREIGN if foreign or newer else Ancestry.STALE
+        ours = [(v.term, v.global_step) for v in chain]
+        theirs = version.term, version.global_step
+        return Ancestry.FOREIGN if theirs in ours or theirs > ours[-1] else Ancestry.STALE
 
     def own(self, fragment: int, version: Version) -> Version:
         """Returns the retained version that matches a base. Its term and step may differ."""
@@ -117,8 +114,7 @@ class Lineage:
         An accepted contribution's base is always older than the version it produces. A base older
         than the learner's last contribution therefore includes merged work.
         """
-        accepted = self._contributed[fragment].get(learner_id)
-        if accepted is None:
+        if (accepted := self._contributed[fragment].get(learner_id)) is None:
             return False
         # After an update that changed nothing, two versions share a digest. Use the older one.
         known = self.own(fragment, base)

@@ -527,13 +527,11 @@ class PushHandler:
     def _not_wanted(self, key: PushKey) -> PushVerdict:
         if self.state.lineage.is_in_round(key.fragment, key.learner_id, key.global_step):
             return _ACCEPTED_BEFORE  # The learner has been away for longer than answers are kept.
-        round_ = self.state.round(key.global_step)
-        asked = round_ is None or not round_.collecting
-        if asked and 0 < key.global_step <= self.state.last_opened:
-            return dropped(Reason.TOO_LATE, f"round {key.global_step} no longer waits for it")
-        return _refused(
-            Reason.NOT_ASKED, f"this push was not requested for round {key.global_step}"
-        )
+        step = key.global_step
+        round_ = self.state.round(step)
+        if (round_ is None or not round_.collecting) and 0 < step <= self.state.last_opened:
+            return dropped(Reason.TOO_LATE, f"round {step} no longer waits for it")
+        return _refused(Reason.NOT_ASKED, f"this push was not requested for round {step}")
 
 
 def _check_counters(event: ev.PushOpened) -> PushVerdict | None:
@@ -542,8 +540,7 @@ def _check_counters(event: ev.PushOpened) -> PushVerdict | None:
     if steps == 0 or tokens == 0:
         return dropped(Reason.NOT_READY, "no tokens trained since the last update")
     if steps > event.local_step:
-        return _refused(
-            Reason.BAD_COUNTERS, f"{steps} steps are impossible at local step {event.local_step}"
-        )
-    why = why_impossible(tokens, steps)
+        why = f"{steps} steps are impossible at local step {event.local_step}"
+    else:
+        why = why_impossible(tokens, steps)
     return _refused(Reason.BAD_COUNTERS, why) if why else None

@@ -152,9 +152,7 @@ class ReplicationCore:
     @property
     def why_not_begun(self) -> str:
         """Why the term is not served yet; empty if it is served or a write is in flight."""
-        if self.begun or self.is_writing:
-            return ""
-        return "begins once Redis confirms the in-sync set"
+        return "" if self.begun or self.is_writing else "begins once Redis confirms the in-sync set"
 
     @property
     def copies(self) -> frozenset[str]:
@@ -211,8 +209,7 @@ class ReplicationCore:
 
     def on_lost(self, standby_id: str, *, lease_held: bool, now: float) -> list[Effect]:
         """Records that a standby's stream closed."""
-        standby = self.standbys.get(standby_id)
-        if standby is not None:
+        if (standby := self.standbys.get(standby_id)) is not None:
             standby.connected = False
         return self.advance(lease_held=lease_held, now=now)
 
@@ -243,8 +240,7 @@ class ReplicationCore:
         """Queues a round for release. It is persisted here and sent to the standbys."""
         assert self._waiting is None, "rounds commit one after the other"
         assert global_step >= self.position, "rounds commit in order"
-        self.position = global_step
-        self._waiting = global_step
+        self.position = self._waiting = global_step
         self._waiting_since = now
         for standby in self.standbys.values():
             is_listed = standby.standby_id in self.may_be_in_sync and self.mode != "off"
@@ -339,8 +335,7 @@ class ReplicationCore:
 
     def _note_debts(self, now: float) -> None:
         for standby in self.standbys.values():
-            owes = standby.connected and standby.acked < self.position
-            if not owes:
+            if not standby.connected or standby.acked >= self.position:
                 standby.owes_since = None
             elif standby.owes_since is None:
                 standby.owes_since = standby.progressed_at = now

@@ -63,9 +63,7 @@ def drop_data(record: RoundRecord, *, keep_named: bool) -> RoundRecord:
     """Returns a record without the unnamed source, and without the others unless they are kept."""
     data = DataRecord(went_back=record.data.went_back)
     if keep_named:
-        agree = {
-            name: agrees for name, agrees in record.data.seeds_agree.items() if name != UNNAMED
-        }
+        agree = {name: x for name, x in record.data.seeds_agree.items() if name != UNNAMED}
         sources = (*data.sources, *record.data.sources[1:])
         data = replace(data, sources=sources, merged_to=record.data.merged_to, seeds_agree=agree)
     return replace(record, data=data)

@@ -216,10 +216,8 @@ class Learner:
 
     def observe_transfer(self, seconds: float) -> None:
         """Updates the usual transfer time with one push."""
-        if self.transfer_s is None:
-            self.transfer_s = seconds
-        else:
-            self.transfer_s += _RATE_SMOOTHING * (seconds - self.transfer_s)
+        usual_s = seconds if self.transfer_s is None else self.transfer_s
+        self.transfer_s = usual_s + _RATE_SMOOTHING * (seconds - usual_s)
 
 
 class Roster:

@@ -88,9 +88,8 @@ class Seeding:
             return
         for learner in list(state.roster.live()):
             state.roster.move(learner, LearnerState.DISCONNECTED)
-            state.announce(
-                learner, "asked to join again, so that a learner can upload the initial weights"
-            )
+            why = "asked to join again, so that a learner can upload the initial weights"
+            state.announce(learner, why)
             state.effects.append(CloseStream(*learner.identity, Reason.UNKNOWN_LEARNER))
 
     def deadline(self) -> float | None:

@@ -93,6 +93,7 @@ class Snapshots:
         """Whether a snapshot has begun since the last round, and no operator has asked again."""
         self._is_final_due = False
         self._longest_s: float | None = None
+        self._silence_s = state.settings.heartbeat_timeout_s
         self._next_due = self._due_after(state.committed)
 
     # -- events ------------------------------------------------------------------------------------
@@ -212,20 +213,13 @@ class Snapshots:
 
     def deadlines(self) -> list[float]:
         """Times at which a learner may have to be left out, seconds."""
-        pending = self.pending
-        if pending is None:
+        if (pending := self.pending) is None:
             return []
         learners = (self._state.roster.current(k, v) for k, v in pending.awaited.items())
-        silent = [
-            x.last_seen_at + self._silence_s for x in learners if x is not None and not x.live
-        ]
+        silent = [x.last_seen_at + self._silence_s for x in learners if x and not x.live]
         return [*map(pending.deadline_of, pending.awaited), *silent]
 
     # -- helpers -----------------------------------------------------------------------------------
-
-    @property
-    def _silence_s(self) -> float:
-        return self._state.settings.heartbeat_timeout_s
 
     def _due_after(self, global_step: int) -> float:
         every = self._state.settings.snapshot_every

@@ -41,12 +41,9 @@ def strict_json(text: str | bytes, where: str) -> object:
         raise ValueError(f"{name} is not a number")
 
     try:
-        parsed: object = json.loads(
-            text, object_pairs_hook=refuse_repeats, parse_constant=refuse_constant
-        )
+        return json.loads(text, object_pairs_hook=refuse_repeats, parse_constant=refuse_constant)
     except (ValueError, RecursionError) as error:
         raise corrupt(where, f"not valid JSON ({error})") from error
-    return parsed
 
 
 def corrupt(where: str, what: str) -> DilocoError:

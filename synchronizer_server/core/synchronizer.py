@@ -189,18 +189,14 @@ class SynchronizerCore:
         """Returns why this fragment cannot be rolled back now, or None if it can."""
         state = self.state
         if not state.seeded:
-            return Reason.STARTING, (
-                "the run has no parameters yet, so there is nothing to roll back"
-            )
+            why = "the run has no parameters yet, so there is nothing to roll back"
+            return Reason.STARTING, why
         if not 0 <= fragment < state.num_fragments:
-            last = state.num_fragments - 1
-            return Reason.UNKNOWN_FRAGMENT, (
-                f"there is no fragment {fragment}; fragments are 0 to {last}"
-            )
+            why = f"there is no fragment {fragment}; fragments are 0 to {state.num_fragments - 1}"
+            return Reason.UNKNOWN_FRAGMENT, why
         if state.draining or state.complete:
-            return Reason.DRAINING, (
-                "the run is stopping or complete, so no fragment can be rolled back"
-            )
+            why = "the run is stopping or complete, so no fragment can be rolled back"
+            return Reason.DRAINING, why
         if state.lineage.before(fragment) is None:
             return Reason.STALE_BASE, (
                 f"no older version of fragment {fragment} is retained: it has not changed since "
@@ -218,8 +214,7 @@ class SynchronizerCore:
             claimed: the shard that the process already trains on. It may have joined a leader that
                 died before recording the assignment.
         """
-        known = self.state.roster.find(learner_id)
-        if known is not None:
+        if (known := self.state.roster.find(learner_id)) is not None:
             return known.shard
         taken = {x.shard for x in self.state.roster}
         most = self.state.settings.num_learners + (len(taken) if self.state.data else 0)

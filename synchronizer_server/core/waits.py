@@ -224,13 +224,11 @@ class Waits:
                 for x in sorted(self.state.roster, key=lambda x: x.learner_id)
                 if not x.live and x.learner_id not in round_.accepted
             ]
-            num_never = self.state.quorum - len(self.state.roster)
-            if num_never > 0:
+            if (num_never := self.state.quorum - len(self.state.roster)) > 0:
                 out.append(f"{num_never} more that never joined")
-            left_out = [x.learner_id for x in self.state.roster.live() if x.quarantine]
             if out:
                 parts.append("not live: " + ", ".join(out))
-            if left_out:
+            if left_out := [x.learner_id for x in self.state.roster.live() if x.quarantine]:
                 parts.append("in quarantine: " + ", ".join(left_out))
         return "; ".join(parts)
 

@@ -12,7 +12,7 @@ from typing import Final
 
 from decoupled_diloco.codecs import Payload, get_codec, join_payloads
 from decoupled_diloco.errors import DilocoError, Reason
-from decoupled_diloco.kernels import Doubles, Vector
+from decoupled_diloco.kernels import Vector
 from decoupled_diloco.rpc.wire import incarnation_from, malformed
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1 import shard_pb2, types_pb2
@@ -233,11 +233,10 @@ class Inbox:
             expected.vector = await self._runner.submit(decode)
             return shard_pb2.ControlResponse()
 
-        def measure() -> tuple[Vector, Doubles, bytes]:
+        def measure() -> tuple[Vector, shard_pb2.Squares, bytes]:
             vector, squares = self.merger.measure(codec, payload, key.fragment)
-            return vector, squares, self.merger.sample(vector, key.fragment)
+            sample = self.merger.sample(vector, key.fragment)
+            return vector, shard_pb2.Squares(values=squares.tobytes()), sample
 
         expected.vector, squares, sample = await self._runner.submit(measure)
-        return shard_pb2.ControlResponse(
-            squares=shard_pb2.Squares(values=squares.tobytes()), sample=sample
-        )
+        return shard_pb2.ControlResponse(squares=squares, sample=sample)

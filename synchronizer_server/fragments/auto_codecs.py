@@ -91,8 +91,6 @@ class AutoCodecs:
     def _choose(self, setting: str, learner_ids: Iterable[str], num_elements: int) -> str:
         if setting != AUTO:
             return ""
-        learner_ids = list(learner_ids)
         if (byte_s := self._choice.byte_s(learner_ids)) is None:
             return _UNMEASURED_CODEC
-        interval_s = self._state.pace.opening_interval_s()
-        return self._choice.choose(byte_s, num_elements, interval_s)
+        return self._choice.choose(byte_s, num_elements, self._state.pace.opening_interval_s())

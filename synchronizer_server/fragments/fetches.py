@@ -53,11 +53,8 @@ async def updates_for(
 def check_elements(wanted: pb.RangeRequest, own: Range) -> tuple[int, int]:
     """Returns the requested elements. Raises MALFORMED unless they are whole slabs of ``own``."""
     start, stop = (wanted.start, wanted.stop) if wanted.stop else (own.start, own.stop)
-    if (
-        not own.start <= start < stop <= own.stop
-        or start % SLAB
-        or (stop < own.stop and stop % SLAB)
-    ):
+    is_whole = start % SLAB == 0 and (stop == own.stop or stop % SLAB == 0)
+    if not (own.start <= start < stop <= own.stop and is_whole):
         raise malformed(f"elements {start} to {stop} are not whole slabs of this range")
     return start, stop
 

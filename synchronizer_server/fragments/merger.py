@@ -178,8 +178,7 @@ class Merger:
         """
         vector, squares = self.measure(codec, payload, fragment)
         norms = self.norms(fragment, squares)
-        sample = coded_sample_of(vector)
-        return ValidatedGradient(vector, norms, sample), self.check(norms)
+        return ValidatedGradient(vector, norms, coded_sample_of(vector)), self.check(norms)
 
     def measure(self, codec: str, payload: Payload, fragment: int) -> tuple[Coded, Doubles]:
         """Returns the vector in a payload and its `Sum.squares`. Raises as `Codec.view`."""
@@ -249,12 +248,11 @@ class Merger:
             momentum: the fragment's momentum, fp32 [n], for `OuterOptimizer.push`; zero by default.
             age: see `age_of`.
         """
-        batch = self._batches.setdefault(global_step, [])
-        batch.append(
-            self.add_collectively(
-                global_step, fragment, staged, weight, shift=shift, momentum=momentum, age=age
-            )
+        addition = self.add_collectively(
+            global_step, fragment, staged, weight, shift=shift, momentum=momentum, age=age
         )
+        batch = self._batches.setdefault(global_step, [])
+        batch.append(addition)
         if len(staged.vector) > SMALL_ELEMENTS or len(batch) == _PUSHES_PER_BATCH:
             self._add_batch(global_step)
 

@@ -36,10 +36,8 @@ def hold_stream(
     """Counts a push's stream while it is open. Raises as `StreamLimits.hold`."""
     if header.kind == pb.PUSH_KIND_STRIPE:
         return limits.hold("stripe", header.learner_id, MAX_STRIPES)
-    kind = (
-        f"shard {header.shard} part {header.part} push" if header.kind in PAYLOAD_KINDS else "push"
-    )
-    return limits.hold(kind, header.learner_id, max(MAX_PER_PEER, 4 * overlap + 8))
+    part = f"shard {header.shard} part {header.part} " if header.kind in PAYLOAD_KINDS else ""
+    return limits.hold(f"{part}push", header.learner_id, max(MAX_PER_PEER, 4 * overlap + 8))
 
 
 async def read_header(
@@ -51,10 +49,8 @@ async def read_header(
         DilocoError: MALFORMED; as `StreamLimits.first`.
     """
     header = (await limits.opening("push", requests, "a push", "header")).header
-    check_id(header.learner_id, "learner_id")
-    key = PushKey(
-        header.learner_id, incarnation_from(header.incarnation), header.global_step, header.fragment
-    )
+    name = check_id(header.learner_id, "learner_id")
+    key = PushKey(name, incarnation_from(header.incarnation), header.global_step, header.fragment)
     if header.group != 0:
         raise malformed(f"a push to unknown group {header.group}")
     if header.kind not in _KINDS or (header.kind == pb.PUSH_KIND_STRIPE and not header.transfer_id):
@@ -83,28 +79,19 @@ def check_encoding(
         DilocoError: CODEC_MISMATCH, MALFORMED, TRUNCATED or OVERSIZED.
     """
     if encoding.codec != codec_in_force(codec_name, encoding.codec):
-        raise DilocoError(
-            Reason.CODEC_MISMATCH, f"encoded as {encoding.codec[:40]!r}; this run uses {codec_name}"
-        )
+        why = f"encoded as {encoding.codec[:40]!r}; this run uses {codec_name}"
+        raise DilocoError(Reason.CODEC_MISMATCH, why)
     if encoding.num_elements != num_elements:
-        raise DilocoError(
-            Reason.MALFORMED,
-            f"{encoding.num_elements} elements, but fragment {fragment} has {num_elements}",
-        )
+        why = f"{encoding.num_elements} elements, but fragment {fragment} has {num_elements}"
+        raise DilocoError(Reason.MALFORMED, why)
     if encoding.parts:
         _check_parts(encoding, fragment)
         return
     low, high = get_codec(encoding.codec).payload_bounds(num_elements)
-    if encoding.payload_bytes < low:
-        raise DilocoError(
-            Reason.TRUNCATED,
-            f"{encoding.payload_bytes} bytes claimed; {encoding.codec} takes at least {low}",
-        )
-    if encoding.payload_bytes > high:
-        raise DilocoError(
-            Reason.OVERSIZED,
-            f"{encoding.payload_bytes} bytes claimed; {encoding.codec} takes at most {high}",
-        )
+    if not low <= (size := encoding.payload_bytes) <= high:
+        reason = Reason.TRUNCATED if size < low else Reason.OVERSIZED
+        bound = f"at least {low}" if size < low else f"at most {high}"
+        raise DilocoError(reason, f"{size} bytes claimed; {encoding.codec} takes {bound}")
 
 
 def is_inline(header: pb.PushHeader) -> bool:

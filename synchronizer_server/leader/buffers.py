@@ -106,9 +106,8 @@ class PublishedBuffers:
         """
         self._term.require_run(request.run_id)
         learner_id = request.learner_id and check_id(request.learner_id, "learner_id")
-        with self._term.limits.hold(
-            "fetch", learner_id, MAX_PER_PEER if learner_id else MAX_OBSERVERS
-        ):
+        most = MAX_PER_PEER if learner_id else MAX_OBSERVERS
+        with self._term.limits.hold("fetch", learner_id, most):
             if learner_id and request.merge_wait_seconds > 0:
                 await self._finish_merge(request.merge_wait_seconds)
             if (current := self.current) is not None:
@@ -128,9 +127,8 @@ class PublishedBuffers:
         is_known = current is not None and digest == current.digest
         if not digest or is_known or (is_awaited and not offer.num_tokens):
             if offer.is_last or is_awaited or offer.num_tokens:
-                await shield(
-                    self._accept(offer, current if is_known and offer.num_tokens else None)
-                )
+                same = current if is_known and offer.num_tokens else None
+                await shield(self._accept(offer, same))
             return False
         # A seed or a last offer is not repeated, so it cannot rely on an upload that may yet fail.
         may_skip = self._term.state.seeded and not offer.is_last and not offer.num_tokens
@@ -140,14 +138,9 @@ class PublishedBuffers:
             return True
         receiver = BufferReceiver(offer.buffers)
         with self._term.limits.hold("offer", offer.learner_id, 1):
-            if (
-                sum(each.buffers.payload_bytes for each in (*self.uploads, offer))
-                > MAX_UPLOAD_BYTES
-            ):
-                raise DilocoError(
-                    Reason.OUT_OF_MEMORY_BUDGET,
-                    "other learners are sending their buffers; try again",
-                )
+            if sum(x.buffers.payload_bytes for x in (*self.uploads, offer)) > MAX_UPLOAD_BYTES:
+                why = "other learners are sending their buffers; try again"
+                raise DilocoError(Reason.OUT_OF_MEMORY_BUDGET, why)
             self.uploads.append(offer)
             try:
                 offered = await _receive(receiver, requests, self._term.settings.push_timeout_s)
@@ -206,9 +199,8 @@ class PublishedBuffers:
         Raises:
             DilocoError: UNAVAILABLE where the store fails.
         """
-        if (merge := self._merge) is None:
-            return
-        if not await is_set_within(merge.closed, min(wait_s, MAX_MERGE_WAIT_S)):
+        merge = self._merge
+        if merge and not await is_set_within(merge.closed, min(wait_s, MAX_MERGE_WAIT_S)):
             await shield(self._give_up_on(merge))
 
     async def _give_up_on(self, merge: _Merge) -> None:

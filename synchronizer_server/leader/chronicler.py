@@ -173,9 +173,8 @@ class Chronicler:
         self._note("start", fields["term"], **fields, follows_stop=chronicle.outcome != "unknown")
         chronicle.is_open = True
         chronicle.outcome = "unknown"
-        chronicle.timeline = tuple(
-            x for x in chronicle.timeline if x.global_step <= fields["global_step"]
-        )
+        step = fields["global_step"]
+        chronicle.timeline = tuple(x for x in chronicle.timeline if x.global_step <= step)
         self.has_news = True
 
     def _on_round(self, entry: Round) -> None:

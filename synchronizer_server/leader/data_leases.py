@@ -11,6 +11,7 @@ from decoupled_diloco.values.data_sources import DataSource, check_num_sources
 from synchronizer_server.core import effects as fx
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.data.records import DataLease
+from synchronizer_server.core.data.source import SourceLeases
 from synchronizer_server.core.roster import Learner
 from synchronizer_server.core.state import CoreState
 from synchronizer_server.core.waits import claimants_text
@@ -70,28 +71,25 @@ def _grant(
     engine.sender_of(request)  # it may have lost its leases
     engine.fine_tuning.observe()
     for source in before:
-        _warn_of_new_order(engine, request.learner_id, source, sources[source.name].source)
+        _warn_of_new_order(engine, request.learner_id, source, sources[source.name])
     recorded = (state.data.announce(source.name) for source in wanted)
     leases = (effect.lease for effect in effects if isinstance(effect, fx.GrantData))
     return map(_grant_message, recorded, leases)
 
 
-def _warn_of_new_order(
-    engine: Engine, learner_id: str, before: DataSource, now: DataSource
-) -> None:
-    leases = engine.state.data
-    assert leases is not None, "checked"
+def _warn_of_new_order(engine: Engine, name: str, before: DataSource, leases: SourceLeases) -> None:
+    now = leases.source
     if before.first_length != now.first_length or before.seed == now.seed:
         return
     if before.seed:
         earlier = f"the snapshot's was {before.seed}"
-    elif now.given_name and leases.sources[now.name].record.num_merged:
+    elif now.given_name and leases.record.num_merged:
         earlier = f"{now.given_name!r} had none before it had its name"
     else:
         return
     engine.warnings.warn(
         Reason.SEED_DIFFERS,
-        learner_id,
+        name,
         f"this script's seed is {now.seed}, and {earlier}, so the run takes a new order. Until "
         "this pass over the data ends, some samples repeat and others stay unread",
     )

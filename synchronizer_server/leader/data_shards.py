@@ -1,6 +1,5 @@
 """Assigns data shards to learner ids, and passes on the shard of a learner that was drained."""
 
-from collections.abc import Iterable
 from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason
@@ -54,8 +53,8 @@ def steps_on(shard: int, roster: Roster) -> int:
 
 
 def _all_taken(learner_id: str, holders: list[Learner]) -> DilocoError:
-    away = [x for x in holders if not x.live]
-    reuse = f"; that also retires one that is away ({_names(away)})" if away else ""
+    away = sorted(x.learner_id for x in holders if not x.live)[:_MOST_NAMED]
+    reuse = f"; that also retires one that is away ({', '.join(away)})" if away else ""
     return DilocoError(
         Reason.NO_SHARD_LEFT,
         f"{learner_id} cannot join: all {len(holders)} data shards belong to other learner ids. "
@@ -63,7 +62,3 @@ def _all_taken(learner_id: str, holders: list[Learner]) -> DilocoError:
         "(--branch-from) with more num_learners, or with data_mode = leases, which admits any "
         "number of learners",
     )
-
-
-def _names(learners: Iterable[Learner]) -> str:
-    return ", ".join(sorted(x.learner_id for x in learners)[:_MOST_NAMED])

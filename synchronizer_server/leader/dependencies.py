@@ -32,6 +32,9 @@ class _Tick(NamedTuple):
     loop_time: float
     paused_s: float
 
+    def paused_by(self, loop_time: float) -> float:
+        return self.paused_s + max(loop_time - self.loop_time - _LONGEST_GAP_S, 0.0)
+
 
 class AwakeClock:
     """Monotonic seconds, without the time in which the event loop did not run.
@@ -54,7 +57,7 @@ class AwakeClock:
         """Returns the time, seconds. Any thread may call it."""
         now = self._clock()
         if self._tick is not None:
-            now -= self._paused_s(self._tick, self._loop_time())
+            now -= self._tick.paused_by(self._loop_time())
         # The two clocks are read at slightly different moments.
         self._latest = max(self._latest, now)
         return self._latest
@@ -71,13 +74,9 @@ class AwakeClock:
             await asyncio.sleep(_TICK_S)
             now = self._loop_time()
             late_s = now - self._tick.loop_time - _TICK_S
-            self._tick = _Tick(now, self._paused_s(self._tick, now))
+            self._tick = _Tick(now, self._tick.paused_by(now))
             if late_s >= _SHORTEST_REPORTED_S:
                 on_pause(late_s)
-
-    @staticmethod
-    def _paused_s(tick: _Tick, loop_time: float) -> float:
-        return tick.paused_s + max(loop_time - tick.loop_time - _LONGEST_GAP_S, 0.0)
 
 
 @dataclass(kw_only=True, eq=False)

@@ -269,21 +269,18 @@ class Engine(LeaderTerm):
         return stream
 
     def _send_pull(self, effect: fx.SendPull) -> None:
-        pull = pb.Pull(
-            term=self.state.term, global_step=effect.global_step, fragment=effect.fragment
-        )
+        name, step, fragment = effect.learner_id, effect.global_step, effect.fragment
+        pull = pb.Pull(term=self.state.term, global_step=step, fragment=fragment)
         pull.report_preparing_after_seconds = self.settings.push_floor_s / 4
-        self.fragments.on_pull(effect.global_step)
-        key = ev.PushKey(effect.learner_id, effect.incarnation, effect.global_step, effect.fragment)
-        route = self.sites.on_pull(key)
+        self.fragments.on_pull(step)
+        route = self.sites.on_pull(ev.PushKey(name, effect.incarnation, step, fragment))
         addresses, pull.max_parts = route or (self.fragments.addresses, self.fragments.max_parts)
         pull.shard_addresses.extend(addresses)
         pull.is_relayed = route is not None
-        pull.codec = self.codecs.up(effect.learner_id, self.merger.num_elements(effect.fragment))
-        is_fast = self.codecs.skips_zstd(effect.learner_id, pull.codec)
-        pull.skips_zstd = is_fast or pull.is_relayed
-        pull.chunk_bytes = self.codecs.chunk_bytes(effect.learner_id)
-        self.send_to(effect.learner_id, effect.incarnation, pb.ReportResponse(pull=pull))
+        pull.codec = self.codecs.up(name, self.merger.num_elements(fragment))
+        pull.skips_zstd = pull.is_relayed or self.codecs.skips_zstd(name, pull.codec)
+        pull.chunk_bytes = self.codecs.chunk_bytes(name)
+        self.send_to(name, effect.incarnation, pb.ReportResponse(pull=pull))
 
     def _quarantine(self, effect: fx.QuarantineChanged) -> None:
         if effect.reason:
@@ -298,8 +295,7 @@ class Engine(LeaderTerm):
             reason=effect.reason,
             seconds=effect.seconds,
         )
-        stream = self.streams.get(effect.learner_id)
-        if stream is not None:
+        if (stream := self.streams.get(effect.learner_id)) is not None:
             notice = self._quarantine_notice(effect.learner_id, effect.reason, effect.seconds)
             self.send(stream, notice)
 
@@ -335,8 +331,7 @@ class Engine(LeaderTerm):
         if effect.outcome is not fx.Outcome.ACCEPTED:
             self.totals.record_rejection(effect.outcome, str(effect.reason))
         self.sites.release(effect.key)
-        transfer = self.pending_pushes.drop(effect.key)
-        if transfer is not None:
+        if (transfer := self.pending_pushes.drop(effect.key)) is not None:
             self.fragments.forget(transfer)
             transfer.settle(self.push_response(effect.outcome, effect.reason, effect.message))
 

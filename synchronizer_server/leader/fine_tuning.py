@@ -97,9 +97,8 @@ class FineTuning:
         if (data := self._state.data) is None:
             return set(), set()
         trained = {name for name, samples in data.totals_by_source().items() if samples.merged}
-        leased = {
-            name for name, own in data.sources.items() if any(map(own.has_leases, own.holders))
-        }
+        sources = data.sources.items()
+        leased = {name for name, own in sources if any(map(own.has_leases, own.holders))}
         return trained, leased
 
     def _log(self, why: str) -> None:

@@ -165,10 +165,8 @@ def list_unshared_digests(description: RunDescription) -> list[admin_pb2.Unshare
 
 def shared_specs(frozen: Sequence[FrozenTensor], layout: Layout | None) -> list[TensorSpec]:
     """Returns the frozen tensors that are in the layout, or that a new run puts into its layout."""
-    if layout is None:
-        names = {tensor.name for tensor in frozen if tensor.shared}
-    else:
-        names = {spec.name for spec in layout.tensors}
+    known = [tensor for tensor in frozen if tensor.shared] if layout is None else layout.tensors
+    names = {tensor.name for tensor in known}
     return [tensor.spec for tensor in frozen if tensor.spec is not None and tensor.name in names]
 
 

@@ -135,45 +135,43 @@ class JoinHandler:
                 self._granted[learner_id, request.request_id] = known
                 if len(self._granted) > _MAX_REMEMBERED:
                     del self._granted[next(iter(self._granted))]
-                self._engine.curves.chronicler.on_join(request.held)
-                self._engine.labels[learner_id] = {
-                    k[:64]: v[:256] for k, v in request.labels.items()
-                }
-                self._engine.releases[learner_id] = one_line(request.release)[
-                    :_MAX_RELEASE_CHARACTERS
-                ]
-                warning = self._fingerprints.warning(request)
-                self._engine.warnings.set(Reason.DATA_MISMATCH, learner_id, warning)
-                self._fingerprints.add(request)
-                shrinkage = describe_shrinkage(request.labels)
-                self._engine.warnings.set(Reason.ISLAND_SHRUNK, learner_id, shrinkage)
-                self._check_division()
+                self._note_joined(learner_id, request)
             response = self._response(learner_id, known, protocol)
             response.is_new_script = record_script(self._state, request.script)
             response.shared_frozen.extend(spec.name for spec in shared)
             return packed(response) if is_packed else response
 
+    def _note_joined(self, learner_id: str, request: pb.JoinRequest) -> None:
+        """Records what a new incarnation states about itself, and warns of what is amiss."""
+        engine = self._engine
+        engine.curves.chronicler.on_join(request.held)
+        engine.labels[learner_id] = {k[:64]: v[:256] for k, v in request.labels.items()}
+        engine.releases[learner_id] = one_line(request.release)[:_MAX_RELEASE_CHARACTERS]
+        engine.warnings.set(Reason.DATA_MISMATCH, learner_id, self._fingerprints.warning(request))
+        self._fingerprints.add(request)
+        engine.warnings.set(Reason.ISLAND_SHRUNK, learner_id, describe_shrinkage(request.labels))
+        self._check_division()
+
     async def leave(self, request: pb.LeaveRequest) -> pb.LeaveResponse:
         """Removes a learner that leaves the run, or takes its launcher's notice of a failure."""
+        engine = self._engine
         if not request.HasField("incarnation") and request.warnings:
             name = check_id(request.learner_id, "learner_id")
-            self._engine.warnings.warn_of_failure(name, request.warnings[0].message)
+            engine.warnings.warn_of_failure(name, request.warnings[0].message)
             return pb.LeaveResponse()
-        learner = self._engine.sender_of(request)
+        learner = engine.sender_of(request)
         for warning in request.warnings:
-            self._engine.health.on_warning(request.learner_id, warning)
+            engine.health.on_warning(request.learner_id, warning)
         if request.reason == SCRIPT_ENDED:
             self._ended[request.learner_id] = learner.incarnation
-            self._engine.meetings.on_ended(*learner.identity)
+            engine.meetings.on_ended(*learner.identity)
         for failed in source_claims_from(request.failed_on_sources):
             ranges = tuple(x.where for x in failed.leases)
             num_steps = request.failed_after_steps
-            self._engine.handle(
-                ev.DataFailed(*learner.identity, ranges, num_steps, failed.source.name)
-            )
-        await remove_learner(self._engine, learner, one_line(request.reason) or "goodbye")
+            engine.handle(ev.DataFailed(*learner.identity, ranges, num_steps, failed.source.name))
+        await remove_learner(engine, learner, one_line(request.reason) or "goodbye")
         return pb.LeaveResponse(
-            clock=self._engine.clock_message(), num_unfinished=self._count_unfinished()
+            clock=engine.clock_message(), num_unfinished=self._count_unfinished()
         )
 
     def _count_unfinished(self) -> int:
@@ -282,19 +280,17 @@ class JoinHandler:
             self._frozen = FrozenWeights(description)
             self._fingerprints = Fingerprints(description)
         self._fingerprints.check(request)
+        layout = engine.layout
         has_merged = engine.state.committed > 0
-        self._frozen.check(
-            request.learner_id, trainable, frozen, engine.layout, has_merged=has_merged
-        )
-        ours = engine.layout.tensors
-        difference = await asyncio.to_thread(first_difference, ours, tensors)
+        self._frozen.check(request.learner_id, trainable, frozen, layout, has_merged=has_merged)
+        difference = await asyncio.to_thread(first_difference, layout.tensors, tensors)
         if difference is not None:
             raise DilocoError(
                 Reason.LAYOUT_MISMATCH,
                 f"the model of {request.learner_id} differs from the run's: {difference} ('here' "
                 "is the run, 'there' the learner); train the same model everywhere",
             )
-        self._check_fingerprint(request, engine.layout)
+        self._check_fingerprint(request, layout)
         return shared
 
     def _check_fingerprint(self, request: pb.JoinRequest, layout: Layout) -> None:
@@ -425,9 +421,8 @@ class JoinHandler:
 
     def _inherited_step(self, learner_id: str, shard: int) -> int:
         """Returns the parent's local step for this data shard, or with leases for this id."""
-        owners = []
-        if not self._state.has_leased:
-            owners = [name for name, number in self._inherited_shards.items() if number == shard]
+        shards = {} if self._state.has_leased else self._inherited_shards
+        owners = [name for name, number in shards.items() if number == shard]
         return max(self._inherited_steps.get(name, 0) for name in owners or [learner_id])
 
     def _check_division(self) -> None:
@@ -459,13 +454,12 @@ class JoinHandler:
         local_step = local_step or self._inherited_step(learner_id, learner.shard)
         if record is not None and not state.has_leased:
             local_step = max(local_step, record.local_step)  # Steps after the last round count.
-        is_seeder = state.seeder == (learner_id, incarnation)
         response = pb.JoinResponse(
             claim=engine.claim.to_proto(),
             incarnation=incarnation_to(incarnation),
             settings=settings_to_proto(engine.fine_tuning.settle(settings_for_learners(state))),
             layout_fingerprint=engine.layout.fingerprint,
-            seed=is_seeder,
+            seed=state.seeder == learner.identity,
             shard=learner.shard,
             local_step=local_step,
             addresses=engine.addresses,
@@ -498,11 +492,8 @@ class JoinHandler:
             except DilocoError as error:
                 if error.reason not in {Reason.MEMBERSHIP_UNAVAILABLE, Reason.MALFORMED}:
                     raise
-                logger.warning(
-                    "%s joins, but could not be recorded in the membership: %s",
-                    learner_id,
-                    error.message,
-                )
+                text = "%s joins, but could not be recorded in the membership: %s"
+                logger.warning(text, learner_id, error.message)
                 return proposed
             if known == proposed:
                 return proposed

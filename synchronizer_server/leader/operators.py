@@ -57,8 +57,7 @@ class IdempotentRequests:
         key = (type(request), check_id(request.request_id, "request_id"))
         task = self._answers.get(key)
         if task is None or (task.done() and (task.cancelled() or task.exception())):
-            task = asyncio.create_task(work(request))
-            self._answers[key] = task
+            task = self._answers[key] = asyncio.create_task(work(request))
             while len(self._answers) > _MAX_REMEMBERED:
                 self._answers.popitem(last=False)
         answer: Message = await shield(task)
@@ -93,9 +92,9 @@ async def set_quorum(engine: Engine, request: pb.SetQuorumRequest) -> pb.SetQuor
         engine.tape.note("quorum", "", quorum=quorum)
     engine.handle(ev.QuorumSet(quorum=quorum))
     num_live = len(engine.state.roster.taking_part())
-    above = (
-        f"; only {num_live} learners are live: merging waits for more" if quorum > num_live else ""
-    )
+    above = ""
+    if quorum > num_live:
+        above = f"; only {num_live} learners are live: merging waits for more"
     level = logging.WARNING if above else logging.INFO
     logger.log(level, "quorum set to %d (was %d)%s", quorum, before, above)
     engine.journal.write("quorum", quorum=quorum, before=before)
@@ -112,11 +111,9 @@ async def drain_learner(engine: Engine, request: pb.DrainLearnerRequest) -> pb.D
     learner = engine.state.roster.find(learner_id)
     stream = engine.streams.get(learner_id)
     if learner is None:
-        known = sorted(x.learner_id for x in engine.state.roster)
-        names = ", ".join(known[:20]) or "none yet"
-        raise DilocoError(
-            Reason.UNKNOWN_LEARNER, f"no learner {learner_id[:40]!r}; learners are {names}"
-        )
+        names = ", ".join(sorted(x.learner_id for x in engine.state.roster)[:20]) or "none yet"
+        why = f"no learner {learner_id[:40]!r}; learners are {names}"
+        raise DilocoError(Reason.UNKNOWN_LEARNER, why)
     if learner.state is LearnerState.DRAINED:
         return pb.DrainLearnerResponse(already_drained=True)
     is_absent = stream is None or stream.closed
@@ -147,8 +144,7 @@ async def roll_back(
         assert target is not None, "there is something to roll back"
         await engine.fragments.prepare_roll_back(fragment, target)
     # Rounds went on while the files were read, so the answer may have changed.
-    refusal = engine.core.roll_back_refusal(fragment)
-    if refusal is not None:
+    if refusal := engine.core.roll_back_refusal(fragment):
         raise DilocoError(*refusal)
     done = engine.roll_backs.setdefault(fragment, asyncio.Future())
     engine.handle(ev.RollBack(fragment=fragment, reason=reason))

@@ -101,14 +101,9 @@ class Recovery:
     def _progressed(self) -> None:
         """Reports progress, or a full buffer, to the core."""
         if self.donation is not None:
-            self._term.handle(
-                ev.DonationProgressed(
-                    recovery_id=self._id,
-                    learner_id=self.donation.asked.learner_id,
-                    is_blocked=self._is_full,
-                    is_whole=self._is_whole,
-                )
-            )
+            donor_id = self.donation.asked.learner_id
+            event = ev.DonationProgressed(self._id, donor_id, self._is_full, self._is_whole)
+            self._term.handle(event)
 
     # -- the recipient's side --------------------------------------------------------------------
 
@@ -160,10 +155,9 @@ class Recovery:
 
     def ask(self, effect: fx.AskDonor) -> None:
         """Switches to another donor, and discards the previous donor's messages."""
-        logger.info("%s recovers from %s", effect.recipient_id, effect.learner_id)
-        self._term.journal.write(
-            "recovery", learner_id=effect.recipient_id, donor=effect.learner_id
-        )
+        name = self._hello.learner_id
+        logger.info("%s recovers from %s", name, effect.learner_id)
+        self._term.journal.write("recovery", learner_id=name, donor=effect.learner_id)
         self._waiting.clear()
         self.donation = donation = self._donation_for(effect)
         donate = pb.Donate(
@@ -236,14 +230,9 @@ class Recovery:
         finally:
             # A complete donation is already over, so it is not reported as failed.
             if not donation.over.done() and not self._term.closed:
-                self._term.handle(
-                    ev.DonationFailed(
-                        recovery_id=self._id,
-                        learner_id=donation.asked.learner_id,
-                        reason=error.reason,
-                        message=error.message,
-                    )
-                )
+                donor_id = donation.asked.learner_id
+                failure = ev.DonationFailed(self._id, donor_id, error.reason, error.message)
+                self._term.handle(failure)
 
     async def _final_hello(self, asked: fx.AskDonor, requests: _Requests) -> pb.RecoverHello:
         """Reports a donor's notices to the core until the hello that describes its copy arrives."""
@@ -256,11 +245,7 @@ class Recovery:
                 raise malformed(
                     "a pending hello is followed by neither a notice nor the final hello"
                 )
-            self._term.handle(
-                ev.DonationProgressed(
-                    recovery_id=self._id, learner_id=asked.learner_id, is_copying=True
-                )
-            )
+            self._term.handle(ev.DonationProgressed(self._id, asked.learner_id, is_copying=True))
         raise DilocoError(Reason.TRUNCATED, "the stream ended before the inner state was copied")
 
     async def _pass_on(
@@ -432,7 +417,6 @@ def _chunk(request: pb.RecoverRequest | None, offset: int, expected: int) -> typ
     if not 0 < size <= CHUNK_BYTES or chunk.offset_bytes != offset:
         raise malformed(f"a chunk of {size} bytes at {chunk.offset_bytes}, not {offset}")
     if offset + size > expected:
-        raise DilocoError(
-            Reason.OVERSIZED, f"the inner state exceeds the announced {expected} bytes"
-        )
+        why = f"the inner state exceeds the announced {expected} bytes"
+        raise DilocoError(Reason.OVERSIZED, why)
     return chunk

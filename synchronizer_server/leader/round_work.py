@@ -200,13 +200,12 @@ class RoundWork:
         warn_of_laggards(self._term)
 
     def _persist_failed(self, global_step: int, error: DilocoError) -> None:
-        self._term.timings.store_failure = error.reason
+        term = self._term
+        term.timings.store_failure = error.reason
         subject = f"round {global_step}" if global_step else "the seed"
         logger.error("could not persist %s; merging is paused: %s", subject, error)
-        self._term.journal.write(
-            "persist_failed", global_step=global_step, reason=str(error.reason)
-        )
-        self._term.handle(ev.PersistFailed(global_step, PERSIST_RETRY_S))
+        term.journal.write("persist_failed", global_step=global_step, reason=str(error.reason))
+        term.handle(ev.PersistFailed(global_step, PERSIST_RETRY_S))
 
     def publish(self, effect: fx.PublishRound, loss: float | None) -> None:
         """Publishes a persisted round to the watchers, and records it in the journal."""
@@ -317,8 +316,7 @@ def _data(summary: fx.RoundSummary) -> dict[str, object]:
         return {}
     fields = {**dataclasses.asdict(summary.data_totals), "ranges": []}
     for x in summary.merged_data:
-        if isinstance(x, NamedSetAside):
-            continue
-        name = "set_aside" if isinstance(x, SetAside) else "ranges"
-        fields.setdefault(name, []).append((x.epoch, x.start, x.stop))
+        if not isinstance(x, NamedSetAside):
+            name = "set_aside" if isinstance(x, SetAside) else "ranges"
+            fields.setdefault(name, []).append((x.epoch, x.start, x.stop))
     return {"data": fields}

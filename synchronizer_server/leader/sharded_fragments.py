@@ -262,9 +262,8 @@ class ShardedFragments(Fragments):
             return await relay_range(link, header, requests)
         # The shard takes the chunks of a striped range in any order, and knows when it has all.
         has_arrived = False
-        with self._term.striped_pushes.merging(
-            key, header, requests, lambda: has_arrived
-        ) as merged:
+        stripes = self._term.striped_pushes
+        with stripes.merging(key, header, requests, lambda: has_arrived) as merged:
             response = await relay_range(link, header, merged)
             has_arrived = response.outcome == PUSH_OUTCOME_ACCEPTED
         return response
@@ -424,11 +423,10 @@ class ShardedFragments(Fragments):
         """See `Fragments`. Returns none, after a pause, if a shard is missing or has moved on."""
         try:
             async with self._relaying:
-                update = await whole_update(self._term, self.connected(), fragment, held)
+                return [await whole_update(self._term, self.connected(), fragment, held)]
         except DilocoError:
             await asyncio.sleep(RETRY_S)
             return []
-        return [update]
 
     def fetch_range(
         self, fetch: FetchRangeRequest, stripes: WatchStripes

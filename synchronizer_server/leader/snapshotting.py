@@ -99,9 +99,8 @@ class SnapshotCoordinator:
             if (uploads := term.uploads) is None:
                 complete = await self._run(term.store.snapshots.complete)
             else:
-                find = partial(
-                    uploads.remote.complete, term.settings.run_id, uploads.staging.parent
-                )
+                store_path = uploads.staging.parent
+                find = partial(uploads.remote.complete, term.settings.run_id, store_path)
                 complete = await uploads.runner.submit(find)
         except DilocoError as error:
             self._warn(f"snapshots will fail until this is fixed: {error.message}")
@@ -162,8 +161,7 @@ class SnapshotCoordinator:
         Raises:
             DilocoError: ``SNAPSHOT_FAILED`` if the synchronizer is stopping.
         """
-        future = self._requests.get(request_id)
-        if future is None:
+        if (future := self._requests.get(request_id)) is None:
             state = self._term.state
             if state.draining:
                 raise DilocoError(Reason.SNAPSHOT_FAILED, _NO_MORE)
@@ -232,9 +230,7 @@ class SnapshotCoordinator:
         name = self._name(effect.global_step)
         self._versions = tuple(str(version) for version in self._term.updates.versions())
         live = self._term.state.roster.live()
-        self._awaited = {
-            x.learner_id: x.incarnation for x in live if x.learner_id in effect.awaited
-        }
+        self._awaited = dict(x.identity for x in live if x.learner_id in effect.awaited)
         cut = self._term.cut
         assert cut is not None, "a round has been published"
         assert cut.record.global_step == effect.global_step, "the next is not persisted yet"

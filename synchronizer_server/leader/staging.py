@@ -70,9 +70,8 @@ async def _receive_ranges(
             arrived_at = min(arrived_at, clock())
             _hold_for_validation(engine, transfer)
 
-    is_valid = await _report(
-        engine, transfer, engine.fragments.stage(transfer, encodings, progressed)
-    )
+    staging = engine.fragments.stage(transfer, encodings, progressed)
+    is_valid = await _report(engine, transfer, staging)
     # Abandoned pushes are measured too, since they reveal a link that has become slow.
     seconds = min(arrived_at, clock()) - began
     engine.codecs.observe(transfer.key.learner_id, size if is_valid else num_arrived, seconds)
@@ -111,8 +110,7 @@ def failed(key: ev.PushKey, error: DilocoError, *, is_refused: bool = True) -> e
 
 async def wait_for_room(engine: Engine, transfer: PendingPush) -> None:
     """Waits until a push has staging room or an answer. Flow control holds its chunks back."""
-    room = transfer.room
-    if room is None:
+    if (room := transfer.room) is None:
         room = engine.pending_pushes.reserve(transfer)
         if not room.done():
             # A callback, because the push's clock must restart even if this stream has broken.

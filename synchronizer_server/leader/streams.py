@@ -54,9 +54,8 @@ class ReportStream:
             self._changed.set()
             return True
         self._queue.clear()
-        self.close(
-            DilocoError(Reason.NO_PROGRESS, f"{self.learner_id} does not read its report stream")
-        )
+        why = f"{self.learner_id} does not read its report stream"
+        self.close(DilocoError(Reason.NO_PROGRESS, why))
         return False
 
     def close(self, error: Exception | None = None) -> None:

@@ -193,9 +193,7 @@ class LeaderTerm(Resources, ABC):
         roster = self.state.roster
         if refusal := roster.why_not_current(learner_id, incarnation, self.state.term):
             raise DilocoError(*refusal)
-        learner = roster.find(learner_id)
-        assert learner is not None, "current"
-        return learner
+        return roster[learner_id]
 
     def sender_of(self, message: _OfLearner) -> Learner:
         """Returns the learner that a message names. Raises as `require_current`, or MALFORMED."""

@@ -97,10 +97,9 @@ async def watch(engine: Engine, subscription: pb.WatchRequest) -> AsyncGenerator
     _check_run(engine, subscription)
     watcher: _Watcher | None = None
     wants_caught_up = True
+    most = MAX_PER_PEER if learner_id else MAX_OBSERVERS
     with (
-        engine.limits.hold(
-            "watch", learner_id or "", MAX_PER_PEER if learner_id else MAX_OBSERVERS
-        ),
+        engine.limits.hold("watch", learner_id or "", most),
         engine.striped_watches.sending(learner_id, subscription) as stripes,
     ):
         while True:

@@ -53,8 +53,7 @@ class FreeRanges:
         """Returns the free parts of a range, in order. All fresh data counts as free."""
         parts = parts_within(self.returned, wanted)
         if wanted.epoch == self.epoch:
-            start = max(wanted.start, self.position)
-            fresh = DataRange(wanted.epoch, start, wanted.stop)
+            fresh = DataRange(wanted.epoch, max(wanted.start, self.position), wanted.stop)
             parts += [fresh] if fresh.num_samples > 0 else []
         elif wanted.epoch > self.epoch:
             parts.append(wanted)

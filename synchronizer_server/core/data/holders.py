@@ -21,7 +21,7 @@ _MAX_PACKED_BYTES: Final = 1 << 23
 _MAX_STORED_MARKS: Final = 32
 
 
-@dataclass(slots=True, kw_only=True)
+@dataclass(slots=True)
 class Holder:
     """One incarnation that has, or had, leases.
 

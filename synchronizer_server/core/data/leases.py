@@ -218,8 +218,7 @@ class DataLeases:
         holder = source.holder_for(learner_id, incarnation)
         if self._marks_of(learner_id, incarnation) is None:
             self._marks[learner_id] = Marks(incarnation)
-        known = holder.requests.get(request_id)
-        if known is not None:
+        if (known := holder.requests.get(request_id)) is not None:
             return known  # The answer was lost. A second lease would never be trained on.
         # Reports leave the named sources packed, so the holder may not know its lease in use yet.
         if place := self._marks[learner_id].newest.find(name):
@@ -227,8 +226,7 @@ class DataLeases:
         num_open = len(holder.leases)
         if holder.num_untrained >= MAX_UNTRAINED_LEASES or num_open >= MAX_OPEN_LEASES:
             return None
-        above = num_open - _USUAL_LEASES
-        doublings = above // _DOUBLED_EVERY + 1 if above >= 0 else 0
+        doublings = max((num_open - _USUAL_LEASES) // _DOUBLED_EVERY + 1, 0)
         least = self._lease_length if source.source.leases_end_with_epoch else 1
         length = max(min(num_samples, MAX_LEASE_SAMPLES), least) << doublings
         # Many short returned ranges could reach the limit before they fill one large batch.
@@ -433,8 +431,7 @@ class DataLeases:
         is_older = previous is not None and current is not None and previous < current
         if previous is None or (is_older and not snapshot):
             return "another process has taken over this learner id"
-        why = self._why_restore_forbids(learner_id, previous, snapshot)
-        if why is not None:
+        if why := self._why_restore_forbids(learner_id, previous, snapshot):
             return why
         # It was cut off, and has trained on while its samples were leased to other learners.
         if self.lost.get(learner_id) == previous:
@@ -535,9 +532,7 @@ class DataLeases:
 
     def totals_by_source(self) -> dict[str, DataTotals]:
         """Returns the totals by name. Beside named sources, an unused unnamed one is left out."""
-        totals = {
-            name: source.count_totals(self._merged_to) for name, source in self.sources.items()
-        }
+        totals = {name: x.count_totals(self._merged_to) for name, x in self.sources.items()}
         if self.has_named and not self.totals.merged:
             del totals[self.unnamed.source.name]
         return totals

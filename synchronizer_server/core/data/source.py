@@ -77,7 +77,7 @@ class SourceLeases:
         self.suspects = Suspects()
         self.holders: dict[str, Holder] = {}
         for lease in sorted(record.leases, key=lambda x: x.lease_id):
-            holder = Holder(learner_id=lease.learner_id, incarnation=lease.incarnation)
+            holder = Holder(lease.learner_id, lease.incarnation)
             self.holders.setdefault(lease.learner_id, holder).leases[lease.lease_id] = lease
         self.num_merged_twice = 0
         # Only a merge changes this set, so a mistake in moving or returning leases cannot hide.
@@ -210,8 +210,7 @@ class SourceLeases:
         holder = self.holders.get(learner_id)
         if holder is None or holder.incarnation != incarnation:
             assert holder is None or not holder.leases, "leases are moved or returned at Join"
-            holder = Holder(learner_id=learner_id, incarnation=incarnation)
-            self.holders[learner_id] = holder
+            holder = self.holders[learner_id] = Holder(learner_id, incarnation)
         return holder
 
     # -- progress --------------------------------------------------------------------------------
@@ -287,8 +286,7 @@ class SourceLeases:
 
     def give_back(self, learner_id: str, place: Sequence[int] | None) -> int:
         """Frees a learner's leases, which it has trained up to a place. Returns their samples."""
-        holder = self.holders.pop(learner_id, None)
-        if holder is None:
+        if (holder := self.holders.pop(learner_id, None)) is None:
             return 0
         trained = [] if place is None else list(holder.advance_to(*place))
         return self._free_trained(trained) + self._set_free(x.rest for x in holder.leases.values())
@@ -364,10 +362,9 @@ class SourceLeases:
         # The previous leader granted this lease after its last record. Accepting it turns the fresh
         # data before it into returned ranges, so a claim must not lie implausibly far ahead.
         ahead = claim.lease_id - self._next_lease_id
-        longest = min(longest, self._epoch_length) if self._epoch_length else longest
-        is_within = (
-            claim.where.stop <= self._epoch_length if self._epoch_length else not claim.where.epoch
-        )
+        length = self._epoch_length
+        longest = min(longest, length or longest)
+        is_within = claim.where.stop <= length if length else not claim.where.epoch
         is_near = ahead < MAX_CLAIM_AHEAD and claim.where.num_samples <= longest and is_within
         is_near = is_near and self.free.ahead(claim.where) <= MAX_CLAIM_AHEAD * longest
         if is_near and len(free) == 1:
@@ -385,7 +382,7 @@ class SourceLeases:
         """Moves the claimed leases to a new incarnation, and frees the learner's others."""
         before = self.holders.pop(learner_id, None)
         newest = max((x.lease_id for x in claims), default=0)
-        holder = Holder(learner_id=learner_id, incarnation=to, in_use=newest)
+        holder = Holder(learner_id, to, in_use=newest)
         if before is not None:
             # From an incarnation older than `previous`, keep only the leases that are claimed.
             claimed = {x.lease_id for x in claims} if previous is not None else set()

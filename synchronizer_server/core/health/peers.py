@@ -320,9 +320,8 @@ class PeerJudge:
         both = old, new
         is_high = all(x.is_above(1 + self._tolerance) for x in both)
         is_stuck = is_high and new.level >= (1 - _PROGRESS) * old.level
-        losses = (
-            f"its loss is {new.loss:.3g}, against {new.scale * new.peer_level:.3g} for its peers"
-        )
+        peer_loss = new.scale * new.peer_level
+        losses = f"its loss is {new.loss:.3g}, against {peer_loss:.3g} for its peers"
         if (
             is_stuck
             and all(x.level >= self._useless_level(x) for x in both)

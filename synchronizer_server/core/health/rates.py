@@ -63,8 +63,7 @@ class RateJudge:
         With ``may_warm_up``, the learner is left out while its rate rises.
         """
         self._peak = max(self._peak, rate)
-        window = self._windows.get(learner_id)
-        if window is None:
+        if (window := self._windows.get(learner_id)) is None:
             self._windows[learner_id] = _Window(global_step, rate, rate, rate, 1)
             return None
         window.lowest = min(window.lowest, rate)
@@ -74,12 +73,10 @@ class RateJudge:
         window.last = rate
         if global_step == window.global_step:
             return None
-        self._windows[learner_id] = _Window(
-            global_step, min(before, rate), max(before, rate), rate, 2
-        )
-        if window.num_reports < _MIN_REPORTS or (
-            may_warm_up and window.lowest < rate == window.highest
-        ):
+        lowest, highest = sorted((before, rate))
+        self._windows[learner_id] = _Window(global_step, lowest, highest, rate, 2)
+        is_warming_up = may_warm_up and window.lowest < rate == window.highest
+        if window.num_reports < _MIN_REPORTS or is_warming_up:
             return None
         return self._compare(learner_id, window)
 

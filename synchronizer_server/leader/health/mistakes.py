@@ -85,11 +85,8 @@ class MistakeMonitor:
         self._steps_without_tokens.pop(name, None)
         if change.state != LearnerState.DISCONNECTED:  # The stream may close before the leave.
             self._openings.pop(name, None)
-        if (
-            has_ended
-            and change.state == LearnerState.LEFT
-            and not (self._has_ended or self._has_quorum() or state.draining or state.finished)
-        ):
+        is_early = has_ended and not (self._has_ended or state.draining or state.finished)
+        if is_early and change.state == LearnerState.LEFT and not self._has_quorum():
             self._warn_of_end(name)
 
     def on_published(self) -> None:

@@ -45,8 +45,7 @@ async def push_through_relays(engine: Engine, transfer: PendingPush, header: pb.
         DilocoError: the header is invalid.
     """
     key = transfer.key
-    batch = engine.sites.batch_of(transfer.key)
-    if batch is None:
+    if (batch := engine.sites.batch_of(key)) is None:
         return False
     if (push := batch.pushes[key]) is None:
         ranges = ranges_at_hub(engine, key.fragment)
@@ -222,11 +221,9 @@ class _Sum:
         self._pushes = pushes
         self._site = batch.site
         first = pushes[0].ranges
-        serial = next(engine.sites.serials)
-        self._key = first.key._replace(
-            learner_id=relay_id(self._site.name),
-            incarnation=Incarnation(engine.state.term, serial),
-        )
+        name = relay_id(self._site.name)
+        incarnation = Incarnation(engine.state.term, next(engine.sites.serials))
+        self._key = first.key._replace(learner_id=name, incarnation=incarnation)
         self._ranges = RangedPush(self._key, first.ranges, batch.carriers)
         weighed = [_pending(engine, x).weighed for x in pushes]
         weights = [x.weight for x in weighed if x]
@@ -318,9 +315,7 @@ class _Sum:
         for push in self._pushes:
             if not push.released.done():
                 num_bytes = push.transfer.encoding.payload_bytes + self._site.num_arrived
-                self._engine.handle(
-                    ev.PushProgressed(key=push.transfer.key, staged_bytes=num_bytes)
-                )
+                self._engine.handle(ev.PushProgressed(push.transfer.key, num_bytes))
 
     def _hold(self, cause: str) -> None:
         self._is_held = bool(cause)

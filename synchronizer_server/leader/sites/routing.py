@@ -290,26 +290,24 @@ class Sites:
         state = self._state
         site = self.of(key.learner_id)
         round_ = state.round_for(key)
-        if site is None or round_ is None or key.learner_id not in round_.pending:
+        if site is None or round_ is None or not (pending := round_.pending.get(key.learner_id)):
             return
-        if round_.pending[key.learner_id].is_early and not state.settings.keeps_delayed_steps:
+        if pending.is_early and not state.settings.keeps_delayed_steps:
             return  # The hub must rebase it.
         if state.now < site.sums_after or not self._term.merger.can_sum(key.fragment):
             return
         newest = state.lineage.current(key.fragment).global_step
 
-        def may_be_summed(learner: Learner | None) -> bool:
-            if learner is None or learner.site != site.name:
-                return False
-            return learner.known_global_steps[key.fragment : key.fragment + 1] == (newest,)
+        def may_be_summed(learner: Learner) -> bool:
+            known = learner.known_global_steps[key.fragment : key.fragment + 1]
+            return learner.site == site.name and known == (newest,)
 
-        if not may_be_summed(state.roster.find(key.learner_id)):
+        if not may_be_summed(state.roster[key.learner_id]):
             return
         keys = [
             key._replace(learner_id=name, incarnation=x.incarnation)
             for name, x in round_.pending.items()
-            if x.asked_at == round_.pending[key.learner_id].asked_at
-            and may_be_summed(state.roster.find(name))
+            if x.asked_at == pending.asked_at and may_be_summed(state.roster[name])
         ]
         if len(keys) > 1:
             self._batches |= dict.fromkeys(keys, Batch(site, site.carriers, dict.fromkeys(keys)))
