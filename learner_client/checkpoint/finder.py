@@ -221,9 +221,8 @@ class Finder:
             is_parents = self._is_inherited(part) and uid_at(folder) != self._origin.run_uid
             if not is_parents and self._is_unused(part) and self._mark_used(part):
                 self._marked.add(restore)
-        return {
-            StateSource.SNAPSHOT if restore in self._marked else StateSource.EARLIER_SNAPSHOT: part
-        }
+        source = StateSource.SNAPSHOT if restore in self._marked else StateSource.EARLIER_SNAPSHOT
+        return {source: part}
 
     def _given(self) -> Location | None:
         """Returns the file that ``resume_from`` names, directly or by its snapshot."""
@@ -247,10 +246,9 @@ class Finder:
 
     def _is_inherited(self, path: Location) -> bool:
         """Whether a file is the checkpoint of a learner of the run that this one branched from."""
-        uids = self._run.ancestor_uids
-        return (
-            bool(uids) and path.name.endswith(_SUFFIX) and read_label(path).origin.run_uid in uids
-        )
+        if not (self._run.ancestor_uids and path.name.endswith(_SUFFIX)):
+            return False
+        return read_label(path).origin.run_uid in self._run.ancestor_uids
 
     def _in_subfolder(self, run_uid: str) -> Location:
         assert self._checkpoints is not None, "checkpoints are on"

@@ -86,8 +86,7 @@ def remove_leftovers(main: Location, *, keep: str, rank: int | None = None) -> N
         is_ours = owner == main.name and (rank is None or (writer or "0") == str(rank))
         return is_ours and (is_unfinished or checkpoint_id not in ("", keep))
 
-    found = locations.files_in(main.parent)
-    locations.remove(x for x in found if is_left_over(x.name))
+    locations.remove(x for x in locations.files_in(main.parent) if is_left_over(x.name))
 
 
 class ShardReader:
@@ -153,13 +152,12 @@ class ShardReader:
         # A pipeline saves the state of tied weights under each name, of which one process uses one.
         elsewhere = {name for name in absent if world_size > 1 or name in self._names}
         others = {parameter_of(key) for key in self._kinds.row(self._source)} - shards.keys()
+        saved = {name: x.box for name, x in shards.items() if x.name in self.shapes}
         if (
             world_size == self.num_ranks
             and self._is_partitioned in (None, is_partitioned)
             and not any(whole_name(name) in self.shapes for name in others)
-            and all(
-                own_boxes.get(name) == x.box for name, x in shards.items() if x.name in self.shapes
-            )
+            and all(own_boxes.get(name) == box for name, box in saved.items())
         ):
             own = self.file(self._source).inner
             return noted(own, notes_of(own))

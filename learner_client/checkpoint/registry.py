@@ -122,17 +122,16 @@ class Registry:
         self._inner = inner_state
         self._optimizer = inner_state if isinstance(inner_state, OptimizerState) else None
         optimizers = () if self._optimizer is None else self._optimizer.optimizers
-        self._optimizers = [x for each in optimizers for x in layers_of(each) if not wrapped_by(x)]
+        layers = [x for each in optimizers for x in layers_of(each)]
+        self._optimizers = [x for x in layers if not wrapped_by(x)]
         self.is_partitioned = self._optimizer is not None and self._optimizer.is_partitioned
         self._groups = GroupValues((), dict) if self._optimizer is None else self._optimizer.groups
         self.copies = WeightCopies(optimizers, weight_copies)
         self.objects = StatefulObjects(stateful or {}, position, self._optimizers, self._devices)
         self.saved_copies = SavedCopies()
         named = list((stateful or {}).values())
-        layers = (x for each in optimizers for x in layers_of(each))
-        self._unsaved = {
-            type(x).__name__ for x in layers if has_own_state_dict(x) and x not in named
-        }
+        unsaved = (x for x in layers if has_own_state_dict(x) and x not in named)
+        self._unsaved = {type(x).__name__ for x in unsaved}
         self._finish: Callable[[], None] | None = None
         self._on_host: list[weakref.ref[NotedTensors]] = []
         self._frozen: dict[tuple[str, torch.Size], torch.Tensor] | None = None
@@ -314,10 +313,8 @@ class Registry:
             for name in self._unsaved
         }
         model = copied(model, is_private=True)
-        if self._plain_optimizer is None:
-            inner = noted(inner, notes_of(inner))
-        else:
-            inner = copied(inner, is_private=True)
+        is_live = self._plain_optimizer is not None
+        inner = copied(inner, is_private=True) if is_live else noted(inner, notes_of(inner))
         self._on_host = [weakref.ref(model), weakref.ref(inner)]
         rng = capture_rng(self._devices())
         return TrainingState(model=model, inner=inner, learner={}, rng=rng, data={}, extra=extra)
@@ -344,9 +341,8 @@ class Registry:
         """Returns the frozen parameters that training has changed, such as an averaged copy."""
         first = self._frozen or {}
         now = self._sample_frozen() if first else {}
-        self._changed |= {
-            whole_name(k[0]) for k, x in now.items() if not torch.equal(x, first.get(k, x))
-        }
+        changed = (key for key, x in now.items() if not torch.equal(x, first.get(key, x)))
+        self._changed |= {whole_name(name) for name, _ in changed}
         return self._changed
 
     def _tensors(self, frozen: Collection[str]) -> Tensors:

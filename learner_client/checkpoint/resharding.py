@@ -104,11 +104,8 @@ def _divide(
     held = [_Held(rank, i, *kind, boxes[i].get(rank)) for rank, i, kind in cells_of(states)]
     shape, shards = _joined(held, shape)
     joined = {(x.rank, x.name_index) for x in shards}
-    others = [
-        (x, Sharding([Shard(whole_box(x.shape), x.rank, x.name_index)]))
-        for x in held
-        if (x.rank, x.name_index) not in joined
-    ]
+    own = (x for x in held if (x.rank, x.name_index) not in joined)
+    others = [(x, Sharding([Shard(whole_box(x.shape), x.rank, x.name_index)])) for x in own]
     return (shape, held[0].dtype, Sharding(shards)) if shards else None, others
 
 
@@ -122,9 +119,8 @@ def _joined(held: Sequence[_Held], shape: Shape) -> tuple[Shape, list[Shard]]:
         is_sharded = any(x.box and shape_of(x.box) != shape for x in held)
         shape = first.shape
         boxes = [whole_box(shape)] * len(held)
-        if any(x.shape != shape for x in held) or (
-            shape and (is_sharded or len({x.digest for x in held}) > 1)
-        ):
+        are_replicas = not is_sharded and len({x.digest for x in held}) == 1
+        if any(x.shape != shape for x in held) or (shape and not are_replicas):
             return shape, []
     firsts: dict[Box, str] = {}
     shards = [

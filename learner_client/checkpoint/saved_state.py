@@ -65,9 +65,7 @@ class ResumePoint:
     def to_dict(self, *, copy: bool = True) -> dict[str, torch.Tensor]:
         """Returns the state as named tensors. Without ``copy``, they must not be changed."""
         on_cpu = partial(torch.tensor, device="cpu")
-        totals = self.counters.totals
-        rows = [(totals.num_steps, totals.num_tokens)]
-        rows += [(origin.num_steps, origin.num_tokens) for origin in self.counters.origins]
+        rows = [(x.num_steps, x.num_tokens) for x in (self.counters.totals, *self.counters.origins)]
         applied = [(o.num_steps, o.num_tokens) for o in self.counters.applied_origins]
         versions = [version for _, version in sorted(self.versions.items())]
         is_xxh3 = [DigestKind.of(v.digest) is DigestKind.XXH3 for v in versions]
@@ -96,8 +94,7 @@ class ResumePoint:
         if self.is_void:
             state["void"] = on_cpu([True])
         if not self.copies:
-            digests = [list(v.digest) for v in versions]
-            state["digests"] = on_cpu(digests, dtype=torch.uint8)
+            state["digests"] = on_cpu([list(v.digest) for v in versions], dtype=torch.uint8)
         for p, vector in sorted(self.copies.items()):
             # Outer gradients are computed against the original, and callers may change the result.
             state[f"published.{p}"] = vector.clone() if copy else vector
@@ -147,12 +144,11 @@ def _read(state: Mapping[str, torch.Tensor]) -> ResumePoint:
     if "leases" in state and "cut" not in state:
         raise ValueError("the state has leases but no snapshot")
     named_leases = json_from(state["named_leases"]) if "named_leases" in state else ()
+    counters = Counters(len(origins), totals=totals, origins=tuple(origins), applied=tuple(applied))
     return ResumePoint(
         fingerprint=fingerprint.hex(),
         local_step=int(state["local_step"].item()),
-        counters=Counters(
-            len(origins), totals=totals, origins=tuple(origins), applied=tuple(applied)
-        ),
+        counters=counters,
         versions={p: version for p, (version, _) in published.items()},
         copies={p: vector for p, (_, vector) in published.items() if vector is not None},
         cut=_cut_from(state["cut"]) if "cut" in state else None,

@@ -16,12 +16,10 @@ _log_once: Final = functools.cache(log_warning)
 
 def plain_scheduler[T](given: T) -> T:
     """Returns the scheduler inside Accelerate's wrapper, and any other object unchanged."""
-    wrapper = getattr(sys.modules.get("accelerate.scheduler"), "AcceleratedScheduler", ())
-    found: Any = given
-    while isinstance(found, wrapper):
-        found = found.scheduler
-    plain: T = found
-    return plain
+    wrapper: Any = getattr(sys.modules.get("accelerate.scheduler"), "AcceleratedScheduler", ())
+    while isinstance(given, wrapper):
+        given = given.scheduler
+    return given
 
 
 def parts_of(scheduler: object) -> list[LRScheduler]:

@@ -138,10 +138,9 @@ class SnapshotExchange:
     def due(self) -> SnapshotName | None:
         """The snapshot to capture now, if any."""
         with self._lock:
-            marks = self._marks
-            if self.directory is None or not marks.due:
+            if self.directory is None or not self._marks.due:
                 return None
-            return SnapshotName(marks.term, marks.due)
+            return SnapshotName(self._marks.term, self._marks.due)
 
     @property
     def recorded(self) -> int:

@@ -259,13 +259,11 @@ def _load(path: Path, source: Path | Url) -> TrainingState:
 
 def tensors_of(model: nn.Module) -> Tensors:
     """Returns the live parameters and persistent buffers. Tied ones use their first name."""
-    found: Tensors = {}
-    seen: set[int] = set()
+    firsts: dict[int, tuple[str, torch.Tensor]] = {}
     for name, tensor in model.state_dict(keep_vars=True).items():
-        if isinstance(tensor, torch.Tensor) and id(tensor) not in seen:
-            seen.add(id(tensor))
-            found[plain_name(name)] = tensor
-    return found
+        if isinstance(tensor, torch.Tensor):
+            firsts.setdefault(id(tensor), (plain_name(name), tensor))
+    return dict(firsts.values())
 
 
 def _check_model(state: Tensors, targets: Tensors) -> None:

@@ -26,8 +26,7 @@ def compare_with_run(data: LeasedData, drawn: Mixture | int, loader: object | No
     if not isinstance(drawn, Mixture):
         old = recorded.get(UNNAMED)
         lengths = {drawn, min(old.length, drawn)} if old else {drawn}
-        spans = list(map(range, lengths))
-        prints = [] if loader is None else fingerprint_spans(loader, spans)
+        prints = [] if loader is None else fingerprint_spans(loader, list(map(range, lengths)))
         data.describe_nameless(dict(zip(lengths, prints, strict=False)))
         return
     if len(drawn.sources) > _MAX_PROBED:

@@ -136,12 +136,8 @@ def fingerprint_spans(loader: Any, spans: Sequence[range]) -> list[str]:  # noqa
     fingerprints = []
     for indices in probes:
         pairs = list(itertools.islice(twice, _NUM_PROBES))
-        unstable = {
-            column
-            for first, second in pairs
-            for column, (one, other) in enumerate(itertools.zip_longest(first, second))
-            if one != other
-        }
+        rows = (itertools.zip_longest(first, second) for first, second in pairs)
+        unstable = {i for row in rows for i, (one, other) in enumerate(row) if one != other}
         stable = [[x for i, x in enumerate(first) if i not in unstable] for first, _ in pairs]
         # If nothing is stable, at least the parts of a script's own split must differ.
         origins = [] if any(stable) else [_find_origin(loader.dataset, i) for i in indices]

@@ -365,22 +365,20 @@ class LeasedData:
     def ask(self, rest: Rest | None = None) -> None:
         """Sends the script's place to the leader soon, and asks again for exhausted sources."""
         with self._lock:
-            own = self.goals
-            if rest is not None and rest.meeting == LAST_MEETING != own.rest.meeting:
+            if rest is not None and rest.meeting == LAST_MEETING != self.goals.rest.meeting:
                 for queue in self._sources.queues.values():  # The others may need these samples.
                     queue.must_return = queue.num_ahead > 0
-            own.rest = rest or own.rest
-            own.is_due = True
+            self.goals.rest = rest or self.goals.rest
+            self.goals.is_due = True
         self.on_want()
 
     def end_rest(self, *, has_met: bool) -> None:
         """Records that the learner no longer waits at a meeting."""
         with self._lock:
-            own = self.goals
-            own.met_at = None
-            if own.rest.meeting == LAST_MEETING:
+            self.goals.met_at = None
+            if self.goals.rest.meeting == LAST_MEETING:
                 return  # It trains no more, so the others must not begin to wait for it again.
-            own.num_met += has_met
+            self.goals.num_met += has_met
         self.ask(Rest())
 
     @property
@@ -633,11 +631,10 @@ class LeasedData:
 
     def _find_queues_to_refill(self) -> Iterator[LeaseQueue]:
         """Yields the queues that run low, or whose source or seed the leader has yet to record."""
-        sources = self._sources
-        num_sources = sources.count
+        num_sources = self._sources.count
         if not self._is_leased or self.goals.rest.meeting == LAST_MEETING:
             return
-        for queue in sources.queues.values():
+        for queue in self._sources.queues.values():
             is_default = queue is self._default
             if queue.is_outgrown:
                 continue  # Further leases might hold samples that the script lacks.
@@ -652,18 +649,15 @@ class LeasedData:
     def _should_lease_unasked(self) -> bool:
         """Whether to lease the default source before the script has asked for it."""
         # The first lease fixes the run's length for good, so wait until the length is known.
-        sources = self._sources
         is_endless = not (self._settings.epochs or self.goals.epochs)  # Or its goal is unknown.
-        return is_endless and sources.is_default_taken and not sources.has_named
+        return is_endless and self._sources.is_default_taken and not self._sources.has_named
 
     def list_wishes(self) -> list[Wish]:
         """Returns a wish for each source that needs another lease."""
         with self._lock:
             num_sources = self._sources.count
-            return [
-                queue.make_wish(queue.choose_length(self._settings, num_sources))
-                for queue in self._find_queues_to_refill()
-            ]
+            queues = self._find_queues_to_refill()
+            return [x.make_wish(x.choose_length(self._settings, num_sources)) for x in queues]
 
     def take_place(self, *, has_wishes: bool) -> ScriptPlace | None:
         """Returns the script's place for the next request; None if there is nothing to tell."""

@@ -87,10 +87,8 @@ class LoadedPosition:
             return
         record = Record.read(EncodedPosition(state["starts"], state["places"]), self._record_step)
         # With leased data the record has no positions, so "states" may be the longer list.
-        positions = [
-            replace(position, state=saved and (saved[0], Place(*saved[1])))
-            for position, saved in zip(record.positions, state["states"], strict=False)
-        ]
+        pairs = zip(record.positions, state["states"], strict=False)
+        positions = [replace(x, state=saved and (saved[0], Place(*saved[1]))) for x, saved in pairs]
         self._load(record._replace(positions=positions))
 
     def forget_loader_state(self) -> None:
@@ -117,9 +115,8 @@ class LoadedPosition:
         self._record_step = local_step
         self.bare_count = None
         for position in record.positions:
-            same = next(
-                (x for x in from_checkpoint if x.start.loader == position.start.loader), None
-            )
+            alike = (x for x in from_checkpoint if x.start.loader == position.start.loader)
+            same = next(alike, None)
             from_checkpoint = [x for x in from_checkpoint if x is not same]
             state = None if same is None else same.state
             is_usable = state is not None and state[1] <= position.place
@@ -129,9 +126,8 @@ class LoadedPosition:
     def _load(self, record: Record) -> None:
         """Makes a record the one to resume from."""
         # This copy lasts as long as the process, so it must not keep the loaders' states alive.
-        self.loaded_record = record._replace(
-            positions=[replace(x, state=None) for x in record.positions]
-        )
+        stateless = [replace(x, state=None) for x in record.positions]
+        self.loaded_record = record._replace(positions=stateless)
         self.unclaimed = record.positions
         self.trainer = record.trainer
         self._load_sources()

@@ -88,7 +88,7 @@ class Mixture:
 
     def __init__(self, lengths: Mapping[str, int | Sized], seed: int = 0) -> None:
         if not 1 <= len(lengths) <= MAX_SOURCES:
-            raise _invalid(
+            raise invalid(
                 f"there are {len(lengths)} data sources; give 1 to {MAX_SOURCES}, and join "
                 "further data sets into one source"
             )
@@ -112,18 +112,16 @@ class Mixture:
                 at least 0, and not all 0.
         """
         if not isinstance(weights, Mapping):
-            raise _invalid(
-                f"the weights are a {type(weights).__name__}; give a dict by source name"
-            )
+            raise invalid(f"the weights are a {type(weights).__name__}; give a dict by source name")
         by_name = {x.name: 0.0 for x in self.sources}
         for name, weight in weights.items():
             if name not in by_name:
-                raise _invalid(f"{name!r} has a weight but is no source; check its spelling")
+                raise invalid(f"{name!r} has a weight but is no source; check its spelling")
             if not (hasattr(weight, "__float__") and 0 <= weight < math.inf):
-                raise _invalid(f"the weight of {name!r} is {weight!r}; give a finite number >= 0")
+                raise invalid(f"the weight of {name!r} is {weight!r}; give a finite number >= 0")
             by_name[name] = float(weight)
         if not 0 < (total := sum(by_name.values())) < math.inf:
-            raise _invalid(f"the weights add up to {total}; give a finite sum above 0")
+            raise invalid(f"the weights add up to {total}; give a finite sum above 0")
         self.shares = [weight / total for weight in by_name.values()]
 
     def choose(self, first: int, count: int) -> list[int]:
@@ -197,18 +195,18 @@ def _describe_blocks(source: DataSource) -> str:
 
 def _make_source(name: str, given: int | Sized, seed: int) -> DataSource:
     if not (isinstance(name, str) and SOURCE_NAME.fullmatch(name)):
-        raise _invalid(f"a source is named {name!r}; use 1 to 64 letters, digits or any of _./:+-")
+        raise invalid(f"a source is named {name!r}; use 1 to 64 letters, digits or any of _./:+-")
     source = given if isinstance(given, Source) else Source(given)
     data = source.data
     if isinstance(data, str) or not (isinstance(data, Sized) or hasattr(data, "__index__")):
-        raise _invalid(f"source {name!r} is a {type(data).__name__}; give a data set or its length")
+        raise invalid(f"source {name!r} is a {type(data).__name__}; give a data set or its length")
     length = len(data) if isinstance(data, Sized) else operator.index(data)
     if not 1 <= length <= MAX_COUNT:
-        raise _invalid(f"source {name!r} has {length} samples; give 1 to {MAX_COUNT}")
+        raise invalid(f"source {name!r} has {length} samples; give 1 to {MAX_COUNT}")
     block_size = _check_integer(f"block_size of {name!r}", source.block_size, 0, MAX_COUNT)
     open_blocks = _check_integer(f"open_blocks of {name!r}", source.open_blocks, 1, MAX_OPEN_BLOCKS)
     if not issubclass(kind := type(source.fingerprint), str):
-        raise _invalid(f"fingerprint of {name!r} is a {kind.__name__}; give a string")
+        raise invalid(f"fingerprint of {name!r} is a {kind.__name__}; give a string")
     return DataSource(
         name=name,
         length=length,
@@ -223,9 +221,5 @@ def _make_source(name: str, given: int | Sized, seed: int) -> DataSource:
 
 def _check_integer(what: str, value: int, least: int, most: int) -> int:
     if isinstance(value, bool) or not (hasattr(value, "__index__") and least <= value <= most):
-        raise _invalid(f"{what} is {value!r}; give an integer from {least} to {most}")
+        raise invalid(f"{what} is {value!r}; give an integer from {least} to {most}")
     return operator.index(value)
-
-
-def _invalid(message: str) -> UsageError:
-    return invalid(message)

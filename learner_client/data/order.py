@@ -80,9 +80,8 @@ class BlockOrder:
         if not 0 <= position < self._length:
             raise IndexError(position)
         if self._short.start <= position < self._short.stop:
-            number, offset = divmod(
-                self._short_order[position - self._short.start], self._block_size
-            )
+            within = self._short_order[position - self._short.start]
+            number, offset = divmod(within, self._block_size)
             return self._spare_blocks[number] * self._block_size + offset
         blocks, number, offset = self._locate(position)
         block, shift = blocks[number]

@@ -186,11 +186,9 @@ class DataPosition(LoadedPosition):
     def state_dict(self) -> dict[str, Any]:
         """Returns the record, with the state of each loader that has one."""
         self._encode_record()
+        positions = self._list_positions(with_states=True)
         # For each position of the record, [state, place] or None.
-        loader_states = [
-            x.state and [x.state[0], list(x.state[1])]
-            for x in self._list_positions(with_states=True)
-        ]
+        loader_states = [x.state and [x.state[0], list(x.state[1])] for x in positions]
         state = self.encoded._asdict() | {"local_step": self._record_step, "states": loader_states}
         opening = {} if self.first_opening is None else {"opening": list(self.first_opening)}
         return (state if self.bare_count is None else self.bare_count.stored) | opening

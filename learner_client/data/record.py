@@ -190,13 +190,11 @@ class Record(NamedTuple):
         Raises:
             ValueError, TypeError, KeyError: a later release has written it.
         """
-        starts, places = upgrade_record(
-            json.loads(encoded.starts), json.loads(encoded.places), local_step
-        )
+        starts, places = map(json.loads, encoded)
+        starts, places = upgrade_record(starts, places, local_step)
         positions = []
-        for mark, details, row in zip(
-            starts["marks"], starts["details"], places["marks"], strict=True
-        ):
+        by_loader = zip(starts["marks"], starts["details"], places["marks"], strict=True)
+        for mark, details, row in by_loader:
             kind = LoaderKind(**details["loader"])
             start = EpochStart(**mark | {"loader": kind, "batch": details["batch"]})
             # A row holds the three fields of `Place`, then `most_per_step` and `fewest_per_step`.
@@ -237,9 +235,8 @@ class RecordEncoder:
             details = [{name: mark.pop(name) for name in ("loader", "batch")} for mark in marks]
             stored = {"marks": marks, "details": details, "tallies": [], "run_uid": record.run_uid}
             self._starts_json = json.dumps(stored | {"shard": record.shard})
-        rows = [[*x.place, x.most_per_step, x.fewest_per_step] for x in record.positions]
         places: dict[str, Any] = {
-            "marks": rows,
+            "marks": [[*x.place, x.most_per_step, x.fewest_per_step] for x in record.positions],
             "sources": record.sources,
             "trainer": record.trainer,
         }

@@ -67,7 +67,7 @@ def boxes_between(shape: Sequence[int], start: int, stop: int) -> Iterator[Box]:
         yield ()
         return
     inner = shape[1:]
-    row = prod(shape[1:])
+    row = prod(inner)
     first = -(-start // row)
     last = stop // row
 

@@ -10,7 +10,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from decoupled_diloco.errors import UsageError, conflict
+from decoupled_diloco.errors import conflict
 from learner_client.model.inner_state import InnerState, OptimizerState
 from learner_client.model.parts import Model, parts_of
 from learner_client.model.placement import FlatRange, Placement, PlacementProvider
@@ -81,12 +81,12 @@ def describe_engine(
         _check_without_engine(parts)
         return None, inner_state
     if (unsupported := next(_unsupported(engine), None)) is not None:
-        raise _conflict(
+        raise conflict(
             f"DeepSpeed with {unsupported} is not supported; train with ZeRO 0 to 3 over all "
             "ranks, and without it"
         )
     if is_hooked and _has_masters(engine):
-        raise _conflict(
+        raise conflict(
             "a DeepSpeed engine still changes the weights after its optimizer's step, which cannot "
             "be hooked; leave out optimizer and tokens_per_step, and call island.step after "
             "engine.step() if engine.was_step_applied()"
@@ -104,7 +104,7 @@ def check_single_engine(model: Any) -> None:
         UsageError: ``CONFIG_CONFLICT``.
     """
     if is_engine(model) and (_has_masters(model) or model.world_size > 1):
-        raise _conflict(
+        raise conflict(
             "this DeepSpeed engine has master weights or other ranks, which a Learner would not "
             "update; use Island(engine), also with one rank"
         )
@@ -115,7 +115,7 @@ def _check_without_engine(parts: Sequence[nn.Module]) -> None:
     trained = [x for part in parts for x in part.parameters() if x.requires_grad]
     remedy = "pass the engine that deepspeed.initialize returns, instead of its model"
     if any(hasattr(x, "ds_tensor") for x in trained):
-        raise _conflict(f"ZeRO 3 has partitioned this model's parameters; {remedy}")
+        raise conflict(f"ZeRO 3 has partitioned this model's parameters; {remedy}")
     # A script may refresh the master weights itself.
     if any(hasattr(x, "_hp_mapping") for x in trained):
         _LOG.warning("DeepSpeed's master weights will undo the fleet's updates; %s", remedy)
@@ -181,7 +181,3 @@ def _has_masters(engine: Any) -> bool:
 
 def _deepspeed_classes(value: object) -> set[str]:
     return {x.__name__ for x in type(value).__mro__ if x.__module__.startswith("deepspeed.")}
-
-
-def _conflict(message: str) -> UsageError:
-    return conflict(message)

@@ -15,6 +15,7 @@ import torch
 from torch.optim import Optimizer
 
 from learner_client.model.optimizers import is_partitioned, layers_of, wrapped_by
+from learner_client.model.tensors import leaves_of
 from learner_client.model.weight_copies import has_unknown_keys
 
 GROUPS: Final = "groups"
@@ -153,9 +154,8 @@ class GroupValues:
         now = _encode_all(group.values)
         given = self._given.get(group.place)
         if given is None:  # The group was added later, and may have trained since.
-            given = self._given[group.place] = _given_in(group)
-            for key in _COUNTERS:
-                given.pop(key, None)
+            given = {key: x for key, x in _given_in(group).items() if key not in _COUNTERS}
+            self._given[group.place] = given
         return {k: x for k, x in now.items() if given.get(k, ...) != x and not _has(x, math.isnan)}
 
     def _read_given(self) -> dict[str, dict[str, Any]]:
@@ -299,7 +299,4 @@ def _is_broken(encoded: object, given: object) -> bool:
 
 
 def _has(encoded: object, fault: Callable[[float], bool]) -> bool:
-    if isinstance(encoded, dict | list):
-        items = encoded.values() if isinstance(encoded, dict) else encoded
-        return any(_has(item, fault) for item in items)
-    return isinstance(encoded, float) and fault(encoded)
+    return any(isinstance(x, float) and fault(x) for x in leaves_of(encoded))

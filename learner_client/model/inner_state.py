@@ -110,7 +110,7 @@ class OptimizerState:
         self.optimizers = tuple(optimizer) if isinstance(optimizer, Sequence) else (optimizer,)
         self.weight_copies = weight_copies
         if not self.optimizers:
-            raise _unfit("the list of optimizers is empty; give those that train the model")
+            raise invalid("the list of optimizers is empty; give those that train the model")
         self.check()
         self.groups = GroupValues(self.optimizers, self._names_by_tensor)
 
@@ -127,7 +127,7 @@ class OptimizerState:
         """
         for optimizer in {x.optimizer for x in self._parameters().values()}:
             if not (hasattr(optimizer, "state") or wrapped_by(optimizer)):
-                raise _unfit(
+                raise invalid(
                     f"{type(optimizer).__name__} has no attribute 'state', and holds no optimizers "
                     "that do; pass an inner_state of your own, and call learner.step"
                 )
@@ -147,7 +147,7 @@ class OptimizerState:
         known = {*(id(x.parameter) for x in local.values()), *map(id, self._memories)}
         for optimizer in {x.optimizer for x in local.values()}:
             if not all(id(k) in known or is_carried(k, x) for k, x in optimizer.state.items()):
-                raise _unfit(
+                raise invalid(
                     f"{type(optimizer).__name__} keeps state that belongs to no parameter; "
                     "inner state is moved by parameter name only"
                 )
@@ -285,7 +285,7 @@ class OptimizerState:
                 for parameter in group["params"]
             }
             for parameter in own.keys() & held:
-                raise _unfit(
+                raise invalid(
                     f"two optimizers train one parameter of shape {tuple(parameter.shape)}; "
                     "give each parameter to one, tied ones too"
                 )
@@ -302,7 +302,7 @@ class OptimizerState:
                     named[plain_name(name)] = stepped._replace(view=view if is_part else None)
                     unused.discard(tensor)
         if unused:
-            raise _unfit(
+            raise invalid(
                 f"the optimizer has {len(unused)} parameters that the model lacks; give the model "
                 "whose parameters it trains or, if they are master weights, name them with "
                 "weight_copies=..."
@@ -458,7 +458,3 @@ def _check_fits(
 
 def _mismatch(message: str) -> UsageError:
     return UsageError(Reason.LAYOUT_MISMATCH, message)
-
-
-def _unfit(message: str) -> UsageError:
-    return invalid(message)

@@ -166,9 +166,7 @@ def running_statistics(model: nn.Module) -> dict[str, torch.Tensor]:
     """Returns those `persistent_buffers` that belong to torch's batch and instance norm layers."""
     layers = [module for module in model.modules() if isinstance(module, _norm_layer())]
     held = {id(buffer) for layer in layers for buffer in (layer.running_mean, layer.running_var)}
-    return {
-        name: buffer for name, buffer in persistent_buffers(model).items() if id(buffer) in held
-    }
+    return {name: x for name, x in persistent_buffers(model).items() if id(x) in held}
 
 
 @cache
@@ -260,9 +258,8 @@ class ModuleBuffers:
             buffer = buffers.get(name)
             if buffer is None or not _is_plain(buffer) or buffer.shape != values.shape:
                 unfit.append(name)
-                continue
             # An expanded buffer cannot be written in place, and is usually a constant.
-            if 0 in buffer.stride() and buffer.numel() > 1:
+            elif 0 in buffer.stride() and buffer.numel() > 1:
                 # A captured CUDA graph would keep reading the memory that this replaces.
                 if not torch.equal(buffer, moved := values.to(buffer, copy=True)):
                     buffer.data = moved
@@ -296,10 +293,8 @@ class ModuleBuffers:
     def _shared(self, sizes: Mapping[str, int | None]) -> list[str]:
         """Returns the names that fit into a set: the merged ones, and then the smallest."""
         merged = set(self.merged)
-        room = MAX_PAYLOAD_BYTES - sum(
-            _HEADER_BYTES_PER_TENSOR + len(name.encode()) for name in sizes
-        )
-        room -= self.reserved_bytes + sum(len(name.encode()) for name in merged)
+        room = MAX_PAYLOAD_BYTES - self.reserved_bytes - sum(len(name.encode()) for name in merged)
+        room -= sum(_HEADER_BYTES_PER_TENSOR + len(name.encode()) for name in sizes)
         ranked = sorted((name not in merged, n, name) for name, n in sizes.items() if n is not None)
         totals = itertools.accumulate(num_bytes for _, num_bytes, _ in ranked)
         return [name for (*_, name), total in zip(ranked, totals, strict=True) if total <= room]

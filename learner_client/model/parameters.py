@@ -324,9 +324,8 @@ class ModuleParameters:
             self._dtypes[name] = parameter.dtype
         if fragment not in self._master_dtypes:  # It was restored, and has had no update since.
             masters = {name: self.copies.of(self.named[name]).master for name in names}
-            self._master_dtypes[fragment] = {
-                name: master.dtype for name, master in masters.items() if master is not None
-            }
+            dtypes = {name: master.dtype for name, master in masters.items() if master is not None}
+            self._master_dtypes[fragment] = dtypes
 
     def written_dtype(self, fragment: int, name: str) -> torch.dtype:
         """Returns the dtype to which a parameter's last update in a fragment was rounded."""

@@ -66,11 +66,8 @@ class PlacedModel(Parts):
     @property
     def is_renamed(self) -> bool:
         """Whether any parameter has another name in the whole model than on this rank."""
-        return any(
-            plain_name(name) not in self._placed[parameter].names
-            for name, parameter in self._own_parameters()
-            if parameter in self._placed
-        )
+        described = ((name, x) for name, x in self._own_parameters() if x in self._placed)
+        return any(plain_name(name) not in self._placed[x].names for name, x in described)
 
     @property
     def blocks(self) -> dict[str, list[Box]]:

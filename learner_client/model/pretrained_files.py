@@ -58,8 +58,7 @@ def pack_config(inner: Any) -> dict[str, str]:  # noqa: ANN401 - an optional lib
     texts = {CONFIG_FILE: config.to_json_string()}
     if inner.can_generate() and inner.generation_config is not None:
         texts[GENERATION_FILE] = inner.generation_config.to_json_string()
-    files = {name: text.encode() for name, text in texts.items()}
-    return _pack(files, _MAX_CONFIG_BYTES)
+    return _pack({name: text.encode() for name, text in texts.items()}, _MAX_CONFIG_BYTES)
 
 
 def defined_class(model: nn.Module) -> type:

@@ -13,7 +13,7 @@ without that code.
 
 import contextlib
 from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeGuard
 
 import torch
 from torch import Tensor
@@ -162,12 +162,10 @@ class RecipeRecorder:
         return tensor
 
     def _origin_of(self, value: object) -> _Origin | None:
-        if isinstance(value, Tensor) and _is_meta(value):
-            return self._origins.get(value.untyped_storage())
-        return None
+        return self._origins.get(value.untyped_storage()) if _is_meta(value) else None
 
 
-def _is_meta(value: object) -> bool:
+def _is_meta(value: object) -> TypeGuard[Tensor]:
     return isinstance(value, Tensor) and value.is_meta and value.layout is torch.strided
 
 

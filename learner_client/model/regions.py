@@ -30,11 +30,8 @@ class Regions:
         self.names = {name for name, _ in regions}
         self.parameters = [named[name] for name, _ in regions]
         self.by_size = sorted(regions, key=lambda region: -named[region[0]].numel())
-        self._cuts = [
-            (at, index)
-            for at, (name, index) in enumerate(regions)
-            if not _is_whole(index, local_tensor(named[name]).shape)
-        ]
+        are_whole = [_is_whole(index, local_tensor(named[name]).shape) for name, index in regions]
+        self._cuts = [(at, index) for at, (_, index) in enumerate(regions) if not are_whole[at]]
 
     def within(self, tensors: Sequence[Tensor]) -> list[Tensor]:
         """Returns the regions of tensors that are shaped like `parameters`. Use ``no_grad``."""

@@ -79,10 +79,8 @@ def describe_names(model: nn.Module) -> ExportNames:
 def export_names_of(parameters: object) -> str:
     """Returns the JSON for the join of a module or an island; empty for other ``Parameters``."""
     if isinstance(parameters, ModuleParameters):
-        names = describe_names(parameters.module)
-    else:
-        names = getattr(parameters, "export_names", ExportNames())
-    return _encode(names)
+        return _encode(describe_names(parameters.module))
+    return _encode(getattr(parameters, "export_names", ExportNames()))
 
 
 def add_tokenizer(export_names: str, tokenizer: object) -> str:
@@ -115,9 +113,8 @@ def _encode(names: ExportNames) -> str:
     if names.pretrained:  # It names every expert, and from_pretrained can do without it.
         return _encode(dataclasses.replace(names, pretrained=None))
     problem = f"its description exceeds {_MAX_JSON_BYTES >> 20} MiB"
-    return ExportNames(
-        state_dict_problem=problem, adapter_problem=problem if names.adapters else ""
-    ).to_json()
+    adapter_problem = problem if names.adapters else ""
+    return ExportNames(state_dict_problem=problem, adapter_problem=adapter_problem).to_json()
 
 
 def _tensors_of(model: nn.Module) -> dict[str, Tensor]:
@@ -264,9 +261,7 @@ def _describe_adapters(model: nn.Module, shapes: Shapes) -> dict[str, Adapter]:
     extra = {name: recorder.recipe_of(state[name]) for name, x in inner.items() if id(x) in unsaved}
     prefix = "" if isinstance(tuned, peft.PeftModel) else _PEFT_PREFIX
     names = {id(x): prefix + name for name, x in inner.items()}
-    buffers = {
-        name: names[id(x)] for name, x in persistent_buffers(model).items() if id(x) in names
-    }
+    buffers = {k: names[id(x)] for k, x in persistent_buffers(model).items() if id(x) in names}
     return {
         name: Adapter(
             config=_config_of(tuned, name),
@@ -296,9 +291,8 @@ def _config_of(tuned: Any, name: str) -> dict[str, Any]:  # noqa: ANN401 - a mod
     """Returns the configuration as ``save_pretrained`` completes it."""
     config = tuned.peft_config[name].to_dict() | {"inference_mode": True}
     base = tuned.get_base_model() if hasattr(tuned, "get_base_model") else tuned
-    config["base_model_name_or_path"] = (
-        config.get("base_model_name_or_path") or vars(base).get("name_or_path") or None
-    )
+    if not config.get("base_model_name_or_path"):
+        config["base_model_name_or_path"] = vars(base).get("name_or_path") or None
     if config.get("task_type") is None:
         kind = defined_class(base)
         config["auto_mapping"] = {

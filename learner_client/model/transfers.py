@@ -135,8 +135,7 @@ class Transfers:
     def pin(self, vector: Tensor) -> Staged:
         """Does the host's work for `write` ahead of time. It may wait for a running upload."""
         self._expect(vector)
-        side = self._pinning
-        if side is None:
+        if (side := self._pinning) is None:
             return Staged(vector)
         # Pinned memory is never freed, so first release the buffers of the last update, and of the
         # copies that no round has pulled.
@@ -182,8 +181,7 @@ class Transfers:
         if not tensors:
             return
         divided = self._divide(tensors, staged.vector)
-        self._pinning = next(iter(divided)) if len(divided) == 1 else None
-        side = self._pinning
+        side = self._pinning = next(iter(divided)) if len(divided) == 1 else None
         pushed = staged.pushed
         if side is not None and staged.buffers:
             before = () if pushed is None else pushed.buffers or side.pin([pushed.vector])

@@ -122,7 +122,7 @@ class WeightCopies:
     ) -> None:
         self.adapter = adapter
         self.layers = [layer for optimizer in optimizers for layer in layers_of(optimizer)]
-        self.finder: CloseState | None = None
+        self.finder = CloseState(layers=())
         self._grouped: dict[Tensor, Tensor] = {}
         self._sizes: list[tuple[int, ...]] = []
         self._num_refreshes = 0
@@ -154,9 +154,7 @@ class WeightCopies:
 
     def may_exist(self, parameters: Sequence[Tensor]) -> bool:
         """Whether any of these parameters may have a copy. It is far cheaper than `of` for each."""
-        if self.adapter is not None or self._grouped:
-            return True
-        if self.finder is not None and self.finder.has_found():
+        if self.adapter is not None or self._grouped or self.finder.has_found():
             return True
         for layer in self.layers:
             keys = frozenset[str]().union(*filter(None, map(state_of(layer).get, parameters)))
@@ -196,10 +194,8 @@ class WeightCopies:
         if has_grown or self._num_refreshes.bit_count() == 1:
             for layer in self.layers:
                 self._grouped |= _grouped_masters(layer)
-            if self.finder is not None:
-                self.finder.search(has_grown=has_grown)
-        if self.finder is not None:
-            self.finder.refresh()
+            self.finder.search(has_grown=has_grown)
+        self.finder.refresh()
 
     def _of_view(self, view: View) -> Copies:
         if view.stepped is None:
@@ -227,7 +223,7 @@ class WeightCopies:
                 is_known = is_master or _is_known_key(type(layer).__name__, key)
                 if is_known and fits(value, parameter) and not is_origin(layer, key):
                     found.append((value, is_master))
-        if self.finder is not None and self.finder.has_found():
+        if self.finder.has_found():
             known = {local_tensor(x).data_ptr() for x in (parameter, *(x for x, _ in found))}
             found += self.finder.copies_of(parameter, known)
         return found
@@ -333,6 +329,5 @@ def _are_close(pairs: Sequence[tuple[Tensor, Tensor]]) -> bool:
 
 
 def _are_masters(pairs: Sequence[tuple[Tensor, Tensor]]) -> bool:
-    return any(is_more_precise(state, weights) for state, weights in pairs) and all(
-        torch.equal(state.to(weights.dtype), weights) for state, weights in pairs
-    )
+    are_exact = (torch.equal(state.to(weights.dtype), weights) for state, weights in pairs)
+    return any(is_more_precise(state, weights) for state, weights in pairs) and all(are_exact)

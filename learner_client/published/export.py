@@ -137,10 +137,8 @@ def write_files(directory: Location, contents: Mapping[str, objects.Blocks]) -> 
         if isinstance(directory, Path):
             stack.enter_context(storage_errors(directory, "writing"))
             make_private_folder(directory)
-        commits = [
-            stack.enter_context(_staged(directory / name, contents[name]))
-            for name in sorted(contents, key=lambda name: name in _LAST_FILES)
-        ]
+        in_order = sorted(contents, key=lambda name: name in _LAST_FILES)
+        commits = [stack.enter_context(_staged(directory / x, contents[x])) for x in in_order]
         # Without these, a crash between two commits leaves no loadable mix of two exports.
         describing = {INDEX_FILE, ADAPTER_CONFIG_FILE} & _names_in(directory)
         locations.remove(directory / name for name in describing)

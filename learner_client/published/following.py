@@ -118,11 +118,8 @@ class Follower:
     def list_frozen(self) -> list[RecordedWeight]:
         """Returns the frozen weights that the run only compares. Call it after the first copy."""
         names = self._run.unshared_parameters
-        return [
-            RecordedWeight(names[weight.index], weight.digest.hex(), weight.dtype)
-            for weight in self._run.unshared_digests
-            if weight.index < len(names)
-        ]
+        weights = (x for x in self._run.unshared_digests if x.index < len(names))
+        return [RecordedWeight(names[x.index], x.digest.hex(), x.dtype) for x in weights]
 
     def record(self, term: int, step: int, num_tokens: int, values: Mapping[str, float]) -> bool:
         """Sends the figures of a copy to the leader. Returns False if the run has abandoned it."""
@@ -253,9 +250,8 @@ class Follower:
             self._away_since = self._away_since or time.monotonic()
             away_s = time.monotonic() - self._away_since
             is_over = self._newest is not None and self._newest.is_final
-            if (self._stop.is_set() and away_s > _AFTER_STOP_S) or (
-                is_over and away_s > _AFTER_END_S
-            ):
+            has_stopped = self._stop.is_set()
+            if (has_stopped and away_s > _AFTER_STOP_S) or (is_over and away_s > _AFTER_END_S):
                 raise error
             if reminder.is_due():
                 _LOG.warning("%s: waiting for the synchronizer: %s", _NAME, error)

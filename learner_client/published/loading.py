@@ -105,10 +105,8 @@ class Targets:
     ) -> None:
         self._model = unwrapped(model)
         self._specs = specs
-        own: dict[str, torch.Tensor] = {
-            plain_name(name): parameter
-            for name, parameter in self._model.named_parameters(remove_duplicate=False)
-        }
+        named = self._model.named_parameters(remove_duplicate=False)
+        own = {plain_name(name): parameter for name, parameter in named}
         self._prefixes = prefixes_in([spec.name for spec in specs], own)
         self._parameters = self._renamed(own)
         frozen = self._check_parameters(unshared, takes_shards=takes_shards)
@@ -174,9 +172,8 @@ class Targets:
                     part = whole[tuple(slice(*bounds) for bounds in box)]
                     if part.numel():
                         local_tensor(target).detach().copy_(part)
-            ModuleBuffers(self._model).write(
-                {self._prefixes.removed(k): x for k, x in buffers.items()}
-            )
+            own = {self._prefixes.removed(name): x for name, x in buffers.items()}
+            ModuleBuffers(self._model).write(own)
 
     def warn_of_kept(self) -> None:
         """Names the model's tensors that the run does not hold."""

@@ -37,11 +37,8 @@ def download(
         DilocoError: the last failure, or one that no retry can help.
     """
     search = LeaderSearch(address, name=_NAME, security=security)
-    try:
-        asyncio.get_running_loop()
-    except RuntimeError:
-        pass
-    else:  # a notebook, for example: its event loop cannot be entered again
+    # A running event loop, such as a notebook's, cannot be entered again.
+    if asyncio._get_running_loop() is not None:
         with ThreadPoolExecutor(1) as pool:
             return pool.submit(asyncio.run, _download(search, timeout_s, scratch)).result()
     return asyncio.run(_download(search, timeout_s, scratch))

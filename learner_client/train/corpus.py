@@ -242,19 +242,18 @@ def _tokenizer_for(tasks: Sequence[Task], tokenizer: Tokenizer) -> Tokenizer | N
 
 def _summarize(plan: Plan, parts: list[Part], names: Sequence[str], max_bad: float) -> None:
     """Completes the plan's summary, and refuses data that is bad or empty as a whole."""
+    summary = plan.summary
     for part in parts:
-        plan.summary.extend(part.summary)
-    plan.summary.check_bad_records(max_bad)
-    plan.summary.warn_of_empty_files()
+        summary.extend(part.summary)
+    summary.check_bad_records(max_bad)
+    summary.warn_of_empty_files()
     train = [x.shard for x in parts[: len(parts) - len(plan.held_out)]]
     if not any(x.num_tokens for x in train):
         raise UsageError(
             Reason.DATA_EMPTY, f"no text in {', '.join(names)}; give files that are not empty"
         )
     if count := sum(not x.is_in_folder for x in train):
-        plan.summary.notes.append(
-            f"token shards that learners read in place, so keep them: {count:,}"
-        )
+        summary.notes.append(f"token shards that learners read in place, so keep them: {count:,}")
 
 
 def _check_length(
@@ -284,8 +283,7 @@ def _hash(folder: Path, info: CorpusInfo, index: ShardIndex | None) -> str:
     digest = hashlib.sha256(json.dumps(header).encode() + (index.identity() if index else b""))
     for name in (HELD_OUT_FILE,) if index else (TRAIN_FILE, HELD_OUT_FILE):
         with (folder / name).open("rb") as file:
-            while chunk := file.read(1 << 20):
-                digest.update(chunk)
+            hashlib.file_digest(file, lambda: digest)
     return digest.hexdigest()
 
 

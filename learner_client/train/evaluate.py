@@ -93,10 +93,8 @@ def _windows(tokens: Tokens, sequence_length: int, max_tokens: int | None) -> tu
         )
     length = min(sequence_length, len(tokens) - 1)
     num_windows = (len(tokens) - 1) // length
-    num_taken = num_windows
-    if max_tokens is not None:
-        num_taken = max(1, min(num_windows, max_tokens // length))
+    num_wanted = num_windows if max_tokens is None else max_tokens // length
+    num_taken = max(1, min(num_windows, num_wanted))
     starts = [length * (index * num_windows // num_taken) for index in range(num_taken)]
-    windows = np.stack([tokens[start : start + length + 1] for start in starts])
-    all_windows = torch.from_numpy(windows.astype(np.int64))
-    return all_windows[:, :-1], all_windows[:, 1:]
+    windows = np.stack([tokens[start : start + length + 1] for start in starts], dtype=np.int64)
+    return torch.from_numpy(windows[:, :-1]), torch.from_numpy(windows[:, 1:])

@@ -90,10 +90,8 @@ def export_model(
         shape = _BUILT_BY_TRANSFORMERS | {name: getattr(model.config, name) for name in _SIZES}
     else:
         # One tensor at a time leaves its device, so the host needs no second copy of the model.
-        tensors = [
-            LazyTensor(name, tuple(tensor.shape), tensor.dtype, tensor.contiguous().cpu)
-            for name, tensor in model.state_dict().items()
-        ]
+        named = model.state_dict().items()
+        tensors = [LazyTensor(k, tuple(x.shape), x.dtype, x.contiguous().cpu) for k, x in named]
         write_files(directory, {MODEL_FILE: iter_file(tensors, {"format": "pt"})})
         shape = model.config.to_mapping()
     checksum = sha256_of(directory / MODEL_FILE)

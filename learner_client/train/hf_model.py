@@ -111,11 +111,9 @@ def read_config(path: Path) -> Any:  # noqa: ANN401 - an optional class
         config = transformers.CONFIG_MAPPING[kind].from_dict(values | {"dtype": "float32"})
     # Encoders such as BERT also have a causal head, but would see the token that they predict.
     is_encoder = type(config) in transformers.MODEL_FOR_MASKED_LM_MAPPING
-    if (
-        type(config) not in transformers.MODEL_FOR_CAUSAL_LM_MAPPING
-        or config.is_encoder_decoder
-        or (is_encoder and not getattr(config, "is_decoder", False))
-    ):
+    sees_target = is_encoder and not getattr(config, "is_decoder", False)
+    has_causal_head = type(config) in transformers.MODEL_FOR_CAUSAL_LM_MAPPING
+    if not has_causal_head or config.is_encoder_decoder or sees_target:
         raise _unusable(
             path,
             f"{kind} is not a causal language model; train it with `diloco run -- python SCRIPT`",

@@ -58,8 +58,7 @@ class ModelConfig(Preset):
 
     def __post_init__(self) -> None:
         for name, (lowest, highest) in _BOUNDS.items():
-            value = getattr(self, name)
-            if not lowest <= value <= highest:
+            if not lowest <= (value := getattr(self, name)) <= highest:
                 raise _invalid(f"{name} {value!r} is not a whole number from {lowest} to {highest}")
         if self.hidden_size % (2 * self.num_heads):
             raise _invalid(
@@ -67,8 +66,7 @@ class ModelConfig(Preset):
                 "width"
             )
         for name in ("norm_epsilon", "rope_theta"):
-            value = getattr(self, name)
-            if not 0.0 < value < 1e12:
+            if not 0.0 < (value := getattr(self, name)) < 1e12:
                 raise _invalid(f"{name} {value!r} is not a positive number")
         k = self.experts_per_token
         side = self.patches_per_side

@@ -46,8 +46,7 @@ def python_docs(folder: Path | None = None) -> Iterator[str]:
     topics = root / "pydoc_data" / "topics.py"
     seen: set[str] = set()
     for path in [topics, *_modules(root)]:
-        tree = _tree(path)
-        if tree is None:
+        if (tree := _tree(path)) is None:
             continue
         texts = _topics(tree) if path == topics else _docstrings(tree)
         fresh = [text for text in dict.fromkeys(texts) if text not in seen]
@@ -66,11 +65,8 @@ def python_docs(folder: Path | None = None) -> Iterator[str]:
 
 def _modules(root: Path) -> Iterator[Path]:
     for parent, folders, files in os.walk(root):
-        folders[:] = sorted(
-            name
-            for name in folders
-            if name not in _SKIPPED_FOLDERS and not name.startswith(("config-", "."))
-        )
+        ordinary = {name for name in folders if not name.startswith(("config-", "."))}
+        folders[:] = sorted(ordinary - _SKIPPED_FOLDERS)
         yield from (Path(parent, name) for name in sorted(files) if name.endswith(".py"))
 
 

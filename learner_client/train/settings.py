@@ -212,12 +212,9 @@ class TrainSettings:
 
     def to_json(self) -> str:
         """Returns the settings as a JSON object. Equal settings give the same text."""
-        values = dataclasses.asdict(self)
         usual = TrainSettings()
-        for name in _OMITTED_AT_DEFAULT:
-            if values[name] == getattr(usual, name):
-                del values[name]
-        return json.dumps(values)
+        omitted = {x for x in _OMITTED_AT_DEFAULT if getattr(self, x) == getattr(usual, x)}
+        return json.dumps({k: x for k, x in dataclasses.asdict(self).items() if k not in omitted})
 
     @classmethod
     def from_json(cls, text: str) -> TrainSettings:

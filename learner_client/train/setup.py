@@ -53,6 +53,5 @@ def setup_of(run: RunSettings, data: Path, cache_mb: float = CACHE_MB) -> Setup:
         )
     trainer = TrainSettings.from_json(run.trainer_json)
     corpus = open_corpus(data, trainer.corpus_hash or None, cache_mb=cache_mb)
-    return Setup(
-        run=run, trainer=trainer, corpus=corpus, config=model_for(trainer, corpus.info, data)
-    )
+    config = model_for(trainer, corpus.info, data)
+    return Setup(run=run, trainer=trainer, corpus=corpus, config=config)

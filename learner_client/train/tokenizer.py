@@ -68,9 +68,8 @@ def _byte_level_tokenizer() -> bytes:
     names = [chr(x if x in printable else 256 + moved.index(x)) for x in range(256)]
     names[0] = end = _END_OF_TEXT[0]
     off = dict.fromkeys(("single_word", "lstrip", "rstrip", "normalized"), False)
-    level = {"type": "ByteLevel"} | dict.fromkeys(
-        ("add_prefix_space", "trim_offsets", "use_regex"), False
-    )
+    options = dict.fromkeys(("add_prefix_space", "trim_offsets", "use_regex"), False)
+    level = {"type": "ByteLevel", **options}
     vocab = {name: byte for byte, name in enumerate(names)}
     document = {
         "version": "1.0",
@@ -110,15 +109,14 @@ class HFTokenizer:
 
     def __init__(self, path: Path) -> None:
         try:
-            content = path.read_bytes()
+            self._content = path.read_bytes()
         except OSError as error:
             raise invalid(
                 f"tokenizer file {path} cannot be read ({error.strerror}); "
                 f"give a folder, a name on the Hugging Face hub, a tokenizer.json, or '{BYTES}'"
             ) from error
-        self._content = content
-        self._tokenizer = _parse(path, content)
-        self.name = f"hf:{hashlib.sha256(content).hexdigest()}"
+        self._tokenizer = _parse(path, self._content)
+        self.name = f"hf:{hashlib.sha256(self._content).hexdigest()}"
         self._config = _read_config(path.parent) if path.name == TOKENIZER_FILE else {}
         self.end_of_text = self._find_end_of_text()
 

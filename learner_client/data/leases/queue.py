@@ -314,11 +314,9 @@ class LeaseQueue:
         """Loads the leases of a snapshot. Their untrained samples are handed out again."""
         for lease in saved.used:
             self._keep_used_up(lease)
-        self._held.extend(
-            _HeldLease(lease, handed_to=trained_to, trained_to=trained_to)
-            for lease, trained_to in saved.held
-        )
-        self.num_ahead += sum(lease.stop - trained_to for lease, trained_to in saved.held)
+        for lease, trained_to in saved.held:
+            self._held.append(_HeldLease(lease, handed_to=trained_to, trained_to=trained_to))
+            self.num_ahead += lease.stop - trained_to
         self.is_recorded = bool(saved.held)  # The leader leases only what it has recorded.
         self._cached_reserve = None
 

@@ -100,9 +100,8 @@ class SavedLeases:
 
     def _rows_of(self, queue: SavedQueue) -> Sequence[Sequence[int]]:
         leases = [*((lease, _USED) for lease in queue.used), *queue.held]
-        rows = [(self.incarnation.term, self.incarnation.number, 0, 0, 0)]  # Padded to 5 columns.
-        rows += [(each.lease_id, each.epoch, each.start, each.stop, to) for each, to in leases]
-        return rows
+        header = self.incarnation.term, self.incarnation.number, 0, 0, 0  # Padded to 5 columns.
+        return [header, *((x.lease_id, x.epoch, x.start, x.stop, to) for x, to in leases)]
 
 
 def saved_leases_from(rows: torch.Tensor, named: Sequence[Any] = ()) -> SavedLeases:

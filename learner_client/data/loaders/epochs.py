@@ -33,7 +33,7 @@ from learner_client.data.record import EpochStart, Place
 from learner_client.private_names import Warn
 
 
-class Epochs[T]:
+class Epochs[T](Iterator[T]):
     """The endless sequence of a loader's epochs. An iterator has only one.
 
     Args:
@@ -73,9 +73,6 @@ class Epochs[T]:
         self._attributes_before_compare = SavedAttributes()
         self._unused_pass: Iterator[Any] | None = None
         """The sampler's iterator from a `compare` that did not match. The first epoch reads it."""
-
-    def __iter__(self) -> Iterator[T]:
-        return self
 
     def __next__(self) -> T:
         """Returns the next batch. Raises ``CONFIG_INVALID`` if the loader is empty."""
@@ -127,9 +124,8 @@ class Epochs[T]:
         """
         epoch, num_left = self.epoch_after(num_batches)
         self.place = Place(epoch, 0, num_batches - num_left)
-        self._remaining_batches = self._begin_epoch(
-            shuffle_seed, draws, num_left if self.is_indexed else 0
-        )
+        num_skipped = num_left if self.is_indexed else 0
+        self._remaining_batches = self._begin_epoch(shuffle_seed, draws, num_skipped)
         # An indexed loader has skipped by now. A stream loads and drops the batches here.
         deque(itertools.islice(self, num_batches - self.place.num_batches), maxlen=0)
 
@@ -247,9 +243,8 @@ class Epochs[T]:
             indices = itertools.chain.from_iterable(peeked) if is_batched else peeked
             first_indices = list(itertools.islice(indices, start.size))
         del indices, peeked, source  # Otherwise they would keep all skipped indices.
-        if not first_indices or not (
-            is_forced or inspection.checksum(first_indices) == start.indices
-        ):
+        is_accepted = is_forced or inspection.checksum(first_indices) == start.indices
+        if not (first_indices and is_accepted):
             if is_first_pass and not draws.states:  # A second pass may give other indices.
                 self._unused_pass = items
                 self._attributes_before_compare = SavedAttributes()

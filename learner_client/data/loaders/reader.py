@@ -456,7 +456,7 @@ def _find_meter(loader: object) -> tuple[SourceMeter | None, int]:
 
     Only this library's samplers and streams have one. For other loaders, it returns (None, 0).
     """
-    parts = [loader]
+    parts: list[Any] = [loader]
     items_per_batch = 1
     # Accelerate's loaders have this attribute, and may cut or join the batches.
     if isinstance(loader, DataLoader) and not hasattr(loader, "base_dataloader"):
@@ -464,6 +464,5 @@ def _find_meter(loader: object) -> tuple[SourceMeter | None, int]:
         items_per_batch = loader.batch_size or 1
     for part in parts:
         if getattr(type(part), "follows_local_step", False) and hasattr(part, "_meter"):
-            source: Any = part
-            return source._meter, items_per_batch * source._samples_per_item
+            return part._meter, items_per_batch * part._samples_per_item
     return None, 0

@@ -193,9 +193,7 @@ def _expand_path(source: str) -> _Entries:
     else:
         paths = sorted(map(Path, glob.glob(str(path), recursive=True)))
     files = [DataFile.local(str(x)) for x in paths if presence.is_file(x)]
-    skipped = (
-        {} if "**" in source else {str(x): _MATCHED_FOLDER for x in paths if presence.is_dir(x)}
-    )
+    skipped = {str(x): _MATCHED_FOLDER for x in paths if "**" not in source and presence.is_dir(x)}
     for name in (str(x) for x in paths if not presence.exists(x)):
         # The hub's cache consists of links, which break when a snapshot is copied without them.
         if suffix_of(name) in SHARD_SUFFIXES:

@@ -145,9 +145,8 @@ def dead_files(folder: Folder) -> set[str]:
     for path, file in folder.items():
         if re.search(r"(^|/)metadata/[^/]+\.metadata\.json$", path):
             raise _unusable(file, "belongs to an Iceberg table")
-    for root in {
-        path.partition(_DELTA_LOG)[0] for path in folder if f"/{_DELTA_LOG}" in f"/{path}"
-    }:
+    roots = {path.partition(_DELTA_LOG)[0] for path in folder if f"/{_DELTA_LOG}" in f"/{path}"}
+    for root in roots:
         table = {path.removeprefix(root): x for path, x in folder.items() if path.startswith(root)}
         dead |= {root + path for path in table.keys() - _current_files(table)}
     return dead

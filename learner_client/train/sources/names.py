@@ -117,9 +117,8 @@ def _marks(path: str) -> Iterator[_Mark]:
         words = [word for word in words_of(series_of(name)) if word not in _FILLERS]
         for index, word in reversed(list(enumerate(words))):
             if word in SPLITS:
-                yield _Mark(
-                    SPLITS[word], ("/".join(names[:depth]), *words[:index]), len(words) == 1
-                )
+                place = "/".join(names[:depth]), *words[:index]
+                yield _Mark(SPLITS[word], place, is_alone=len(words) == 1)
 
 
 def split_of(path: str) -> Split | None:
@@ -130,9 +129,7 @@ def split_of(path: str) -> Split | None:
 def splits_among(paths: Collection[str]) -> tuple[dict[str, Split | None], list[str]]:
     """Returns the split of each relative path, and the paths for which that is in doubt."""
     marks = {path: list(_marks(path)) for path in paths}
-    patterns = {
-        tuple((mark.split, mark.place[1:], mark.is_alone) for mark in own) for own in marks.values()
-    }
+    patterns = {tuple((x.split, x.place[1:], x.is_alone) for x in own) for own in marks.values()}
     if len(patterns) == 1 and len(only := patterns.pop()) == 1:
         # All files are named alike, as c4-validation.0 and c4-validation.1, so none stands out.
         split, _, is_alone = only[0]

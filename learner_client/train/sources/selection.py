@@ -121,12 +121,10 @@ class Selection:
             self._skip(documentation, _DOCUMENTATION)
 
     def _documentation(self) -> set[str]:
-        return {
-            path
-            for path, file in self._left.items()
-            if (names.is_documentation(path) and file.suffix not in SHARD_SUFFIXES)
-            or (file.suffix == ".py" and "/" not in path)
-        }
+        files = self._left.items()
+        scripts = {path for path, file in files if file.suffix == ".py" and "/" not in path}
+        non_shards = (path for path, file in files if file.suffix not in SHARD_SUFFIXES)
+        return scripts.union(filter(names.is_documentation, non_shards))
 
     def _splits_by_name(self, *, has_card: bool) -> tuple[dict[str, Split | None], list[str]]:
         """Like `splits_among`. In the name of a note or a program, "test" is just a word."""

@@ -106,9 +106,8 @@ class Summary:
         for file_format in dict.fromkeys(file.format for file in self.files):
             files = [file for file in self.files if file.format == file_format]
             names = some_of([file.name for file in files])
-            lines.append(
-                f"read {names} as {file_format}: {sum(x.num_tokens for x in files):,} tokens"
-            )
+            num_tokens = sum(file.num_tokens for file in files)
+            lines.append(f"read {names} as {file_format}: {num_tokens:,} tokens")
         if self.separator:
             lines.append(f"documents: {self.num_documents:,}, separated by {self.separator}")
         lines += describe_skipped(self.skipped)

@@ -131,8 +131,7 @@ def _evident_dtype(file: DataFile, head: bytes) -> np.dtype[Any]:
     if len(head) >= 8 and (pairs.max() >= 16 or not pairs[1::2].any()):
         for dtype in map(np.dtype, ("<i8", "<i4")):
             ids = np.frombuffer(head, dtype, len(head) // dtype.itemsize)
-            share = np.mean((ids >= _LOWEST_PADDING) & (ids < _LARGEST_USUAL_ID))
-            if share == 1:
+            if ids.min() >= _LOWEST_PADDING and ids.max() < _LARGEST_USUAL_ID:
                 return dtype
         if np.mean(pairs[1::2] < 16) > 0.75 and np.mean(pairs[::2] < 16) < 0.4 and len(ids) > 64:
             raise unknown_width(file, "it looks like 32-bit ids behind an unknown header")

@@ -100,8 +100,7 @@ class Mixture:
         self._sources: list[_Source] = []
         self._groups: dict[_Source, tuple[int, int]] = {}
         chunk = max(_CHUNK_TOKENS // length, 1)
-        by_source = windows_by_source(tokens.index, length, num_shards)
-        for number, windows in enumerate(by_source):
+        for number, windows in enumerate(windows_by_source(tokens.index, length, num_shards)):
             count = len(windows)
             num_chunks = max(round(tokens.index.shares[number] * _GROUP_CHUNKS), _MIN_GROUP_CHUNKS)
             own = range(count * shard // num_shards, count * (shard + 1) // num_shards)

@@ -49,14 +49,11 @@ class Task:
     def key(self, reading: Reading) -> str:
         """Returns a name that changes with anything that the result depends on."""
         tokenizer = reading.tokenizer and (reading.tokenizer.name, reading.tokenizer.end_of_text)
-        files = [
-            (x.file.name, x.file.path, x.file.size, x.file.revision, x.source)
-            for x in self.listed_files
-        ]
+        sourced = ((listed.file, listed.source) for listed in self.listed_files)
+        files = [(x.name, x.path, x.size, x.revision, source) for x, source in sourced]
         # Equal types can print differently, as "<u2" and "uint16" do.
-        layouts = [
-            (y.dtype.str, y.offset, y.num_tokens) for x in self.listed_files if (y := x.layout)
-        ]
+        of_shards = (x.layout for x in self.listed_files if x.layout)
+        layouts = [(x.dtype.str, x.offset, x.num_tokens) for x in of_shards]
         inputs = ascii((tokenizer, reading.text_field, self.avoids_copy, files, layouts))
         return hashlib.sha256(inputs.encode()).hexdigest()[:32]
 
