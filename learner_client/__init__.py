@@ -9,10 +9,7 @@ CONTRIBUTING.md#terms-in-the-code.
 
 from __future__ import annotations
 
-import ast
 import importlib
-import inspect
-import sys
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
@@ -76,16 +73,41 @@ __all__ = [
     "wait_for_settings",
 ]
 
+_HOMES = {
+    "decoupled_diloco.security.credentials": ("Security",),
+    "decoupled_diloco.settings": ("RunSettings",),
+    "decoupled_diloco.values.versions": ("Version",),
+    "learner_client.core.connection": ("State",),
+    "learner_client.data.leased_data": ("DataStatus", "LeasedData"),
+    "learner_client.data.order": ("epoch_order",),
+    "learner_client.errors": ("DilocoError", "Reason", "UsageError"),
+    "learner_client.evaluator": ("Evaluator", "PublishedCopy"),
+    "learner_client.model.inner_state": ("InnerState", "OptimizerState"),
+    "learner_client.island.island": ("Island",),
+    "learner_client.learner": ("Learner",),
+    "learner_client.monitoring.metrics": ("serve_metrics",),
+    "learner_client.monitoring.overhead": ("Overhead",),
+    "learner_client.model.parameters": ("ModuleParameters", "Parameters"),
+    "learner_client.model.placement": ("FlatRange", "Placement", "default_placement"),
+    "learner_client.published.loading": ("load_published",),
+    "learner_client.transport.run_info": ("wait_for_settings",),
+    "learner_client.checkpoint.snapshots": ("SnapshotDirectory",),
+    "learner_client.monitoring.status": ("LearnerStatus",),
+    "learner_client.checkpoint.training_state": (
+        "SavedLearner",
+        "TrainingState",
+        "load_training_state",
+        "save_training_state",
+    ),
+}
+
 if not TYPE_CHECKING:  # Type checkers use the imports above.
 
     def __getattr__(name: str) -> object:
-        """Carries out the one import above that names ``name``."""
-        if name not in __all__:
+        home = next((module for module, names in _HOMES.items() if name in names), None)
+        if home is None:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        nodes = ast.walk(ast.parse(inspect.getsource(sys.modules[__name__])))
-        imports = (node for node in nodes if isinstance(node, ast.ImportFrom))
-        homes = {alias.name: node.module for node in imports for alias in node.names}
-        value = globals()[name] = getattr(importlib.import_module(homes[name]), name)
+        value = globals()[name] = getattr(importlib.import_module(home), name)
         return value
 
     def __dir__() -> list[str]:
