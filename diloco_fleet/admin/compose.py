@@ -25,11 +25,8 @@ def project_here() -> str:
     """Returns the Compose project of the shell or the working directory; empty if there is none."""
     if name := os.environ.get("COMPOSE_PROJECT_NAME"):
         return name
-    for file in (
-        *reversed(os.environ.get("COMPOSE_ENV_FILES", "").split(",")),
-        "compose.env",
-        ".env",
-    ):
+    given = os.environ.get("COMPOSE_ENV_FILES", "").split(",")
+    for file in (*reversed(given), "compose.env", ".env"):
         with suppress(OSError):
             if names := _NAMING.findall(Path(file).read_text(errors="replace")):
                 return str(names[-1])

@@ -63,8 +63,7 @@ class Seen:
 
 def find_leader(seen: Sequence[Seen]) -> Seen | None:
     """Returns the leader with the highest term, or None if there is no leader."""
-    leading = [sighting for sighting in seen if sighting.role == LEADING]
-    return max(leading, key=lambda sighting: sighting.term, default=None)
+    return max((x for x in seen if x.role == LEADING), key=lambda x: x.term, default=None)
 
 
 def newest(seen: Sequence[Seen]) -> admin_pb2.GetStatusResponse | None:

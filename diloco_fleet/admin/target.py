@@ -347,5 +347,4 @@ def copy_operator(clusters: Iterable[Cluster], warn: Callable[[str], None], fold
 def _synchronizer_ports(cluster: Cluster) -> dict[str, int]:
     if why := cluster.refusal(_RIGHTS, "ask for it, or give the synchronizers' --address"):
         raise UsageError(Reason.PERMISSION_DENIED, why)
-    pods = cluster.pods(f"{FLEET},{ROLE}=synchronizer")
-    return {name_of(pod): grpc_port(pod) for pod in pods}
+    return {name_of(pod): grpc_port(pod) for pod in cluster.pods(f"{FLEET},{ROLE}=synchronizer")}

@@ -122,9 +122,7 @@ class Conductor:
             return ""
         if self.phase is Phase.STEADYING:
             return self._why_not_steady
-        if self.phase is not Phase.SETTLING:
-            return ""
-        pending = [record for record in self.records if record.is_pending]
+        pending = [x for x in self.records if x.is_pending and self.phase is Phase.SETTLING]
         names = [f"{x.fault.fault} {', '.join(sorted(x.affected))}" for x in pending]
         return f"waiting for recovery from: {'; '.join(names)}" if names else ""
 
@@ -150,7 +148,8 @@ class Conductor:
             actions = self._abort_if_due()
             # Inject nothing after an abort, because some faults cannot be undone.
             if not self.is_over:
-                actions = [*self._heal_due(), *self._inject_due()]
+                actions = [self._heal(x) for x in self.records if x.is_due(self._now)]
+                actions += self._inject_due()
         elif self.phase is Phase.SETTLING:
             # A process may have reached a fault point just before it was disarmed.
             actions = self._heal_all()
@@ -288,9 +287,6 @@ class Conductor:
             if any(_is_of_hub(name) for affected in pending for name in affected):
                 return "the fleet is still recovering from a synchronizer or Redis fault"
         return ""
-
-    def _heal_due(self) -> list[Action]:
-        return [self._heal(record) for record in self.records if record.is_due(self._now)]
 
     def _heal_all(self) -> list[Action]:
         waiting = [number for number in self._armed if self.records[number].began_s is None]

@@ -8,9 +8,9 @@ import sys
 from pathlib import Path
 from typing import Final
 
-from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.errors import DilocoError
 from diloco_fleet.chaos import pidfd
-from diloco_fleet.chaos.undo import impossible
+from diloco_fleet.chaos.undo import impossible, not_found
 
 _PROCESSES: Final = Path("/proc")
 _COMMAND_S: Final = 20.0
@@ -65,10 +65,9 @@ class Host:
         The result is False if the engine runs on another machine or the process has exited.
         """
         try:
-            text = (_PROCESSES / str(pid) / "cgroup").read_text(encoding="utf-8")
+            return container_id in (_PROCESSES / str(pid) / "cgroup").read_text(encoding="utf-8")
         except OSError:
             return False
-        return container_id in text
 
     def shares_network(self, pid: int) -> bool:
         """Returns whether a process shares our network namespace."""
@@ -88,9 +87,7 @@ class Host:
             with pidfd.opened(pid, lambda: self.owns(pid, container_id)) as process:
                 pidfd.send_signal(process, number)
         except ProcessLookupError as error:
-            raise DilocoError(
-                Reason.TARGET_NOT_FOUND, f"process {pid} is not in the container on this machine"
-            ) from error
+            raise not_found(f"process {pid} is not in the container on this machine") from error
         except PermissionError as error:
             raise impossible(f"no permission to signal process {pid} of a container") from error
 

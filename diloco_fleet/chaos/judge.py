@@ -81,8 +81,7 @@ def compute_figures(
         return Figures(window_s=end - begin, restarts=restarts)
     whole = _report(metrics, num_learners)
     # Include steps that began in the window and ended after it.
-    window = (begin, end)
-    stepping = [clip(stepping_intervals(x), window) for x in metrics.steps.values()]
+    stepping = [clip(stepping_intervals(x), (begin, end)) for x in metrics.steps.values()]
     window_s = max(end - begin, 1e-9)
     covered_s = length(union([interval for intervals in stepping for interval in intervals]))
     inside = _report(_within(metrics, begin, end), num_learners)
@@ -271,5 +270,4 @@ def decide(checks: Sequence[Check], *, stopped: str, interrupted: bool) -> Verdi
         return Verdict.INTERRUPTED
     if stopped:
         return Verdict.ABORTED
-    fine = bool(checks) and all(check.holds for check in checks)
-    return Verdict.PASSED if fine else Verdict.FAILED
+    return Verdict.PASSED if checks and all(check.holds for check in checks) else Verdict.FAILED

@@ -50,9 +50,8 @@ def name_slots(slots: Iterable[Slot]) -> dict[str, Slot]:
     named = _name_shards(by_role.pop(SHARD), by_role[SYNCHRONIZER])
     for role, of_role in by_role.items():
         alone = len(of_role) == 1 and role not in _OF_SITES
-        named |= {
-            (role if alone else f"{role}-{index}"): slot for index, slot in enumerate(of_role)
-        }
+        for index, slot in enumerate(of_role):
+            named[role if alone else f"{role}-{index}"] = slot
     return named
 
 

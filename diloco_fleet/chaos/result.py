@@ -67,7 +67,6 @@ class Result:
 
     def to_dict(self) -> dict[str, Any]:
         """Returns the content of ``chaos.json``."""
-        figures = asdict(self.figures)
         return {
             "scenario": self.scenario.name,
             "about": self.scenario.about,
@@ -77,7 +76,7 @@ class Result:
             "duration_s": self.scenario.duration_s,
             "verdict": str(self.verdict),
             "stopped": self.stopped,
-            **{name: _rounded(value, 6) for name, value in figures.items()},
+            **{name: _rounded(value, 6) for name, value in asdict(self.figures).items()},
             "recovery_s": self.recovery_s,
             "checks": [asdict(check) for check in self.checks],
             "strikes": [_injection_dict(record) for record in self.records],

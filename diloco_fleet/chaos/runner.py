@@ -69,7 +69,6 @@ def run_scenario(
     """
     schedule = draw_schedule(scenario, seed)
     conductor = Conductor(scenario=scenario, schedule=schedule, names=injector.names)
-    begin = runtime.wall()
     try:
         runtime.echo(f"{scenario.name}: waiting for a steady state, {scenario.ready_s:g} s at most")
         begin = _conduct(conductor, injector, runtime)

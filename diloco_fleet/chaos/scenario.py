@@ -286,8 +286,7 @@ class Fault:
                 raise _wrong(where, "rest means all other processes and must be alone in its group")
         # Only random targets may repeat, because they resolve to different processes.
         named = [target for target in (*one, *other) if not is_random(target)]
-        twice = [target for target, count in Counter(named).items() if count > 1]
-        if twice:
+        if twice := [target for target, count in Counter(named).items() if count > 1]:
             raise _wrong(where, f"{twice[0]} is named twice; a process can be in only one group")
 
     def _check_when(self, where: str) -> None:
@@ -302,10 +301,9 @@ class Fault:
             raise _wrong(where, "a fault point supports only kill and freeze")
 
     def _check_figures(self, where: str) -> None:
-        if self.at_once:
-            if self.duration_s is not None:
-                raise _wrong(where, "this fault is instantaneous; remove duration_s")
-        elif self.duration_s is None:
+        if self.at_once and self.duration_s is not None:
+            raise _wrong(where, "this fault is instantaneous; remove duration_s")
+        if not self.at_once and self.duration_s is None:
             raise _wrong(where, "duration_s is missing; set how long the fault lasts")
         needed = _FIGURES.get(self.fault)
         for name in _FIGURES.values():
@@ -429,8 +427,7 @@ class Scenario:
         lasting = (1.0, _LONGEST_S)
         _check_ranges(where, self, duration_s=lasting, ready_s=lasting, settle_s=lasting)
         for fault in self.faults:
-            late = [moment for moment in (*fault.at_s, fault.first_s) if moment >= self.duration_s]
-            if late:
+            if late := [x for x in (*fault.at_s, fault.first_s) if x >= self.duration_s]:
                 raise _wrong(
                     where, f"{fault.fault} at {late[0]:g} s is after its end, {self.duration_s:g} s"
                 )

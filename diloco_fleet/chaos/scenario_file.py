@@ -54,8 +54,7 @@ SECTIONS: Final = ("run", "trainer", "fleet")
 
 _CHOICES: Final = {"fault": FaultKind, "direction": Direction}
 _SHORT: Final = "short"
-_TOP: Final = ("about", "duration_s", "ready_s", "settle_s")
-_TABLES: Final = ("fleet", "steady", "abort")
+_KEYS: Final = ("about", "duration_s", "ready_s", "settle_s", "fleet", "steady", "abort")
 
 
 def load_scenario(name: str, *, short: bool = False) -> Scenario:
@@ -84,9 +83,9 @@ def parse_scenario(text: str, name: str, *, where: str, short: bool = False) -> 
     except ValueError as error:
         raise invalid(f"scenario {where}: {error}") from error
     where = f"scenario {where}"
-    refuse_unknown(document, [*_TOP, *_TABLES, "faults", _SHORT], where, "key")
+    refuse_unknown(document, [*_KEYS, "faults", _SHORT], where, "key")
     changes = _table(document.pop(_SHORT, {}), f"{where}, [short]")
-    refuse_unknown(changes, [*_TOP, *_TABLES], f"{where}, [short]", "key")
+    refuse_unknown(changes, _KEYS, f"{where}, [short]", "key")
     if short:
         document = merged(document, changes)
     if "duration_s" not in document:

@@ -37,13 +37,12 @@ REST: Final = "rest"
 """In a partition, all processes that are not in the other group."""
 
 _ROLES: Final = (LEARNER, SYNCHRONIZER, SHARD, RELAY)
-_HOWS: Final = ("random", "every")
 _SHARD_NAME: Final = re.compile(r"shard-\d+(?:-replica-(\d+))?")
 _NAMED: Final = re.compile(rf"(learner|relay)-\d+|synchronizer(-\d+)?|redis|{_SHARD_NAME.pattern}")
 _KNOWN_TARGETS: Final = (
     LEADER, FOLLOWER, LEADER_SHARD, FOLLOWER_SHARD, SITES, DONOR, REDIS,
     "learner-0", "synchronizer-0", "shard-0", "relay-0",
-    *(f"{how} {role}" for how in _HOWS for role in _ROLES),
+    *(f"{how} {role}" for how in ("random", "every") for role in _ROLES),
 )  # fmt: skip
 _OPTIONAL_ROLES: Final = {
     SHARD: "`diloco run --shards 2`, compose/shards.yaml or the chart's synchronizer.shards; "
@@ -119,7 +118,6 @@ def check_exists(target: str, names: Collection[str], where: str) -> None:
     Raises:
         UsageError: TARGET_NOT_FOUND.
     """
-    found = possible_targets(target, names)
     if role := missing_role(target, names):
         raise UsageError(
             Reason.TARGET_NOT_FOUND,
@@ -127,8 +125,7 @@ def check_exists(target: str, names: Collection[str], where: str) -> None:
         )
     if target == FOLLOWER_SHARD:
         target = FOLLOWER
-        found = possible_targets(FOLLOWER, names)
-    if len(found) < (2 if target in {FOLLOWER, DONOR} else 1):
+    if len(possible_targets(target, names)) < (2 if target in {FOLLOWER, DONOR} else 1):
         raise UsageError(
             Reason.TARGET_NOT_FOUND,
             f"{where}: this fleet has no {target}; it has {', '.join(sorted(names)) or 'none'}",

@@ -65,3 +65,8 @@ class ActiveFault:
 def impossible(why: str) -> DilocoError:
     """Returns the error for a fault that cannot be injected or undone."""
     return DilocoError(Reason.FAULT_IMPOSSIBLE, why)
+
+
+def not_found(why: str) -> DilocoError:
+    """Returns the error for a target that is gone or does not run."""
+    return DilocoError(Reason.TARGET_NOT_FOUND, why)

@@ -47,9 +47,8 @@ class Watch:
     def answers(self) -> dict[str, Seen]:
         """Returns each synchronizer's latest answer, omitting stale ones."""
         now = time.monotonic()
-        return {
-            n: seen for n, (at_s, seen) in self._answers.copy().items() if now - at_s <= STALE_S
-        }
+        latest = self._answers.copy()
+        return {name: seen for name, (at_s, seen) in latest.items() if now - at_s <= STALE_S}
 
     def ask[T](self, question: Callable[[types_pb2.RunSettings], T]) -> T | None:
         """Asks about the settings of the run. Returns None if no synchronizer answers."""
@@ -69,14 +68,13 @@ class Watch:
 def with_answers(sample: Sample, answers: Mapping[str, Seen]) -> Sample:
     """Adds the synchronizers' answers, by name, to an injector's sample of its processes."""
     leading = find_leader(list(answers.values()))
-    name = next((name for name, seen in answers.items() if seen is leading), None)
-    if leading is None or leading.status is None or name is None:
+    if leading is None or leading.status is None:
         return sample
     status = leading.status
     statuses = [seen.status for seen in answers.values() if seen.status is not None]
     return replace(
         sample,
-        leader=name,
+        leader=next(name for name, seen in answers.items() if seen is leading),
         term=leading.term,
         global_step=status.global_step,
         in_sync=any(replica.in_sync for replica in status.replication.replicas),

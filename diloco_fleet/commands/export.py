@@ -28,9 +28,8 @@ _SIZE: Final = re.compile(r"(\d{1,18}(?:\.\d+)?) ?(?:([KMGT])(I?))?B?")
 
 def _parse_size(text: str) -> int:
     """Reads a number of bytes, such as ``500MB`` or ``2GiB``."""
-    match = _SIZE.fullmatch(text.upper())
     num_bytes = 0
-    if match is not None:
+    if match := _SIZE.fullmatch(text.upper()):
         power = " KMGT".index(match[2] or " ")
         num_bytes = int(float(match[1]) * (1024 if match[3] else 1000) ** power)
     if num_bytes < 1:
@@ -50,11 +49,8 @@ def _describe_shipped_model(source: Path) -> dict[str, bytes]:
     # The source is the run directory, its store/, its snapshots/ or one of those snapshots.
     source = source.resolve()
     runs = map(RunFiles, (source, *source.parents[:2]))
-    run = next(
-        (x for x in runs if presence.is_file(x.trainer) and presence.is_file(x.data / INFO_FILE)),
-        None,
-    )
-    if run is None or (info := read_info(run.data)).images:
+    shipped = (x for x in runs if all(map(presence.is_file, (x.trainer, x.data / INFO_FILE))))
+    if (run := next(shipped, None)) is None or (info := read_info(run.data)).images:
         return {}
     trainer = TrainSettings.from_mapping(read_object(run.trainer))
     tokenizer = load_tokenizer(info.tokenizer, run.data)

@@ -68,8 +68,7 @@ def command(
     """
     if revoke is not None:
         if hub or relay or hosts or authority or run_id:
-            why = "--revoke needs a running hub, and takes only the options that find it"
-            raise conflict(why)
+            raise conflict("--revoke needs a running hub, and takes only the options that find it")
         _revoke(code_id(revoke), fleet)
         return
     addresses = read_addresses(hub) if hub else ()
@@ -78,8 +77,7 @@ def command(
         now = datetime.now(UTC)
         code = new_code(signer, run_id, addresses, now=now, days=days, relay=relay, hosts=hosts)
     elif authority or run_id:
-        why = "without a hub to ask, give all of --authority, --hub and --run-id"
-        raise conflict(why)
+        raise conflict("without a hub to ask, give all of --authority, --hub and --run-id")
     else:
         request = pb.InviteRequest(days=days, addresses=addresses, relay=relay, hosts=hosts)
         answer = _ask(fleet, lambda stub: stub.Invite(request, timeout=ADMIN_DEADLINE_S))

@@ -371,34 +371,33 @@ def _table(options: Sequence[Option], best: Option | None) -> Table:
 
 
 def _advice(model: FleetModel, options: Sequence[Option], best: Option | None) -> str:
-    if best is None and all(x.objection.startswith("ranks lack") for x in options):
+    if best is not None and len(options) == 1:
+        return "These settings fit the link and the ranks."
+    if best is not None:
+        return (
+            f"Recommended: num_learners = {best.num_learners}, quorum = {best.quorum}, "
+            f"sync_interval = {best.sync_interval}, codec {best.codec}."
+        )
+    if all(x.objection.startswith("ranks lack") for x in options):
         return (
             "Nothing is recommended, because the ranks cannot sustain any option.\n"
             "Try more --ranks, a higher -H, or more of what the last column says that they lack."
         )
-    if best is None and all(x.objection.startswith(("shards", "round trip")) for x in options):
+    if all(x.objection.startswith(("shards", "round trip")) for x in options):
         return (
             "Nothing is recommended, because the hub is too small or too far for every option.\n"
             "Try more --shards, larger ones, or a higher -H."
         )
-    if best is None and all(x.objection.startswith("hub's link") for x in options):
+    if all(x.objection.startswith("hub's link") for x in options):
         return "Nothing is recommended. Try a faster --hub-link, a smaller --codec or a higher -H."
-    if best is None and all(x.num_fragments > x.sync_interval for x in options):
+    if all(x.num_fragments > x.sync_interval for x in options):
         return (
             "Nothing is recommended, and there are more fragments than H has "
             f"steps.\nTry --num-fragments {options[0].sync_interval}, or a higher -H."
         )
-    if best is None:
-        return (
-            f"Nothing is recommended at --link {model.link:g} bit/s; the last column gives the "
-            "reason.\n"
-            "Try a faster link, a higher -H, more --num-fragments, or more ranks per learner."
-        )
-    if len(options) == 1:
-        return "These settings fit the link and the ranks."
     return (
-        f"Recommended: num_learners = {best.num_learners}, quorum = {best.quorum}, sync_interval = "
-        f"{best.sync_interval}, codec {best.codec}."
+        f"Nothing is recommended at --link {model.link:g} bit/s; the last column gives the reason."
+        "\nTry a faster link, a higher -H, more --num-fragments, or more ranks per learner."
     )
 
 
@@ -420,8 +419,7 @@ def _shards_text(sizing: Sizing, run: RunSettings) -> str:
         text += (
             f"\nSnapshots take {size(shared)} more, in a folder or bucket that all shards reach."
         )
-    remedies = [_REMEDIES[name] for name in sizing.shortages()]
-    if not remedies:
+    if not (remedies := [_REMEDIES[name] for name in sizing.shortages()]):
         return text
     more = [] if max(needed.values()) > MAX_SHARDS else ["more --shards"]
     return f"{text}\nThat is too few. Give {', or '.join([*more, ' and '.join(remedies)])}."

@@ -96,14 +96,12 @@ def command(
     environ = {k: v for k, v in os.environ.items() if k.removeprefix("DILOCO_").lower() in flags}
     environ.pop("DILOCO_ADDRESS", None)
     with ExitStack() as stack:
-        files = {}
+        defaults = _DEFAULTS.copy()
         if join_code:
             folder = Path(stack.enter_context(TemporaryDirectory(ignore_cleanup_errors=True)))
-            files = tls_settings(folder)  # Settings such as denied_file need them.
-        defaults = _DEFAULTS | files
-        settings = load_settings(
-            ServerSettings, flags=flags, environ=environ, defaults=defaults
-        ).value
+            defaults |= tls_settings(folder)  # Settings such as denied_file need them.
+        loaded = load_settings(ServerSettings, flags=flags, environ=environ, defaults=defaults)
+        settings = loaded.value
         configure_logging(log_format=settings.log_format, process="relay")
         gc.freeze()
         check_site(site)

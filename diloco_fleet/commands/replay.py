@@ -1,7 +1,5 @@
 """``diloco replay``: reproduces a run from its tape."""
 
-from __future__ import annotations
-
 import tempfile
 from contextlib import ExitStack
 from pathlib import Path
@@ -15,7 +13,6 @@ from decoupled_diloco.v1.tape_pb2 import TapeRound
 from diloco_fleet.commands.tape import open_tape, tape_argument, warn_of_open_end
 from diloco_fleet.replay.decisions import replay_decisions
 from diloco_fleet.replay.script import Follow, Script, script_of
-from synchronizer_server.tape.reader import Tape
 
 if TYPE_CHECKING:
     from diloco_fleet.replay.run import Replayed
@@ -64,10 +61,15 @@ def command(
     if decisions:
         if processes or until or data or chosen:
             raise conflict("--decisions trains nothing; give it alone")
-        _decide(tape)
+        same = replay_decisions(tape)
+        click.echo(
+            f"the same decisions: {same.num_effects} effects of {same.num_events} events, "
+            f"{same.num_rounds} rounds, {same.num_terms} terms, {same.virtual_s:.1f} s of "
+            "virtual time"
+        )
         return
     script = script_of(tape, until)
-    _check(tape, script, until, device)
+    _check(script, until, device)
     every = min(max(script.global_step // 10, 10), 100)
 
     def progress(round_: TapeRound) -> None:
@@ -87,7 +89,7 @@ def command(
         _print_result(replay(tape, trainer, until=until, on_round=progress, host=host), trainer)
 
 
-def _check(tape: Tape, script: Script, until: int | None, device: str) -> None:
+def _check(script: Script, until: int | None, device: str) -> None:
     from diloco_fleet.replay.preparing import differences
     from learner_client.train.device import resolve_device
 
@@ -97,14 +99,6 @@ def _check(tape: Tape, script: Script, until: int | None, device: str) -> None:
             click.echo(f"warning: --until {until} is beyond the end of the tape", err=True)
     for other in differences(script, resolve_device(device).type):
         click.echo(f"warning: recorded with {other!r}; the bits may differ here", err=True)
-
-
-def _decide(tape: Tape) -> None:
-    same = replay_decisions(tape)
-    click.echo(
-        f"the same decisions: {same.num_effects} effects of {same.num_events} events, "
-        f"{same.num_rounds} rounds, {same.num_terms} terms, {same.virtual_s:.1f} s of virtual time"
-    )
 
 
 def _print_result(result: Replayed, trainer: ShippedTrainer) -> None:

@@ -87,6 +87,14 @@ _MAIN_OPTIONS = (
     *("num_learners", "total_global_steps", "total_tokens", "epochs", "run_id", "resume", "config"),
     *("integration", "device", "recipe", "standby", "data"),
 )
+_UNTRAINED = (
+    "every learner ended before the first round was merged, so the fleet's model is untrained; "
+    f"{LOOP_ADVICE}"
+)
+_UNTRAINED_BRANCH = (
+    "the branch has trained nothing; if its parent has already made the passes over this data, "
+    "raise --epochs or the script's epochs, or give a budget"
+)
 
 
 def _grouped_options[CommandT: Callable[..., Any]](command: CommandT) -> CommandT:
@@ -326,17 +334,7 @@ def _run(files: RunFiles, resolved: Resolved, plan: Plan, *, is_branch: bool) ->
     if outcome.error is not None:
         raise outcome.error
     if outcome.exit_code == EXIT_OK and resolved.command and newest is None:
-        if is_branch:
-            raise DilocoError(
-                Reason.COMMAND_FAILED,
-                "the branch has trained nothing; if its parent has already made the passes over "
-                "this data, raise --epochs or the script's epochs, or give a budget",
-            )
-        raise DilocoError(
-            Reason.COMMAND_FAILED,
-            "every learner ended before the first round was merged, so the fleet's model is "
-            f"untrained; {LOOP_ADVICE}",
-        )
+        raise DilocoError(Reason.COMMAND_FAILED, _UNTRAINED_BRANCH if is_branch else _UNTRAINED)
     if outcome.name == ENDED_EARLY and newest is not None:
         progress = _progress(resolved.run.value, newest.global_step, newest.run_tokens)
         message = progress.describe_early_end("the commands")
@@ -484,6 +482,5 @@ def finish(files: RunFiles, screen: Screen, outcome: str) -> None:
 
 
 def _describe_unfinished(files: RunFiles) -> str:
-    return (
-        "the report may be old or lack its plots" if os.path.isfile(files.report) else "no report"
-    )
+    has_report = os.path.isfile(files.report)
+    return "the report may be old or lack its plots" if has_report else "no report"

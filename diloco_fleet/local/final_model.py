@@ -27,12 +27,11 @@ def name_final_model(files: RunFiles, last: Round) -> list[str]:
     for folder, model in sorted(owners.items()):
         if presence.is_dir(path := Path(folder)):
             model.mark(path)
+            shown = str(path.relative_to(Path.cwd()) if path.is_relative_to(Path.cwd()) else path)
             if model.finality is Finality.FINAL:
-                final.append(_shortened(path))
+                final.append(shown)
             else:
-                others.append(
-                    f"{_shortened(path)} ({_shortfall(model)}; see {model.name_mark(path)})"
-                )
+                others.append(f"{shown} ({_shortfall(model)}; see {model.name_mark(path)})")
     for model in (x for x in models if not x.folders):
         if model.finality is Finality.FINAL:
             final.append(f"that of {model.learner_id}")
@@ -57,7 +56,3 @@ def _shortfall(model: SavedModel) -> str:
     if model.finality is Finality.OWN:
         return "the learner's own weights"
     return f"global step {model.global_step}"
-
-
-def _shortened(path: Path) -> str:
-    return str(path.relative_to(Path.cwd()) if path.is_relative_to(Path.cwd()) else path)

@@ -28,14 +28,12 @@ def die_with_parent(parent: int, number: signal.Signals) -> None:
         os._exit(1)
 
 
-def main(arguments: list[str]) -> None:
+def main(parent: int, command: list[str]) -> None:
     """Requests SIGKILL on the parent's death, then executes the program."""
-    parent = int(arguments[0])
-    command = arguments[1:]
     if sys.platform == "linux":
         die_with_parent(parent, signal.SIGKILL)
     os.execvp(command[0], command)
 
 
 if __name__ == "__main__":
-    main(sys.argv[1:])
+    main(int(sys.argv[1]), sys.argv[2:])

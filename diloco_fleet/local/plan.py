@@ -322,10 +322,14 @@ def check_machine(resolved: Resolved, environ: Mapping[str, str]) -> None:
             tracker, command or URL.
     """
     fleet = resolved.fleet.value
-    _check_size(resolved.run.value.num_learners)
+    if (num_learners := resolved.run.value.num_learners) > MAX_LOCAL_LEARNERS:
+        raise invalid(
+            f"num_learners is {num_learners}; one machine runs at most {MAX_LOCAL_LEARNERS} "
+            "learners as processes: lower --learners, or start learners on more machines"
+        )
     if resolved.command:
         check_command(fleet, environ)
-        gpu_variables(fleet, resolved.run.value.num_learners, environ)
+        gpu_variables(fleet, num_learners, environ)
     else:
         _devices(resolved)
         check_trackers(fleet.tracker)
@@ -360,7 +364,6 @@ def make_plan(
         UsageError: PORT_IN_USE, DEVICE_UNAVAILABLE, CONFIG_INVALID for an invalid device or a
             missing Redis, CONFIG_CONFLICT for resuming without the run's standby.
     """
-    _check_size(resolved.run.value.num_learners)
     if not resolved.fleet.value.standby and presence.exists(second := files.store_of(1)):
         raise conflict(
             f"standby is off, but this run had one whose store {second.name} may hold the newest "
@@ -368,14 +371,6 @@ def make_plan(
             path=second,
         )
     return _Planner(resolved, files, environ, log_format, insecure=insecure).plan()
-
-
-def _check_size(num_learners: int) -> None:
-    if num_learners > MAX_LOCAL_LEARNERS:
-        raise invalid(
-            f"num_learners is {num_learners}; one machine runs at most {MAX_LOCAL_LEARNERS} "
-            "learners as processes: lower --learners, or start learners on more machines"
-        )
 
 
 def run_flags(run: RunSettings, without: Collection[str] = ()) -> list[str]:

@@ -183,10 +183,8 @@ def with_known_hash(files: RunFiles, resolved: Resolved) -> Resolved | None:
     if resolved.command or presence.exists(files.data):
         return None
     # A hash in the run's own file stems from the sources of an earlier call.
-    is_given = resolved.trainer.origins["corpus_hash"] != "file" or not presence.exists(
-        files.config
-    )
-    if is_given and trainer.corpus_hash and (run.data_mode != "leases" or run.data_length):
+    is_stale = resolved.trainer.origins["corpus_hash"] == "file" and presence.exists(files.config)
+    if trainer.corpus_hash and not is_stale and (run.data_mode != "leases" or run.data_length):
         return resolved
     from learner_client.train.prepared import prepared_info
 
@@ -237,12 +235,10 @@ def write_settled(files: RunFiles, resolved: Resolved) -> None:
     """
     if not resolved.left_open:
         return
-    settled = {name: x for name, x in begun_in(files).items() if name in resolved.left_open}
-    if not settled:
-        return
-    left_open = resolved.left_open.difference(settled)
-    whole = dataclasses.replace(resolved.with_values("run", **settled), left_open=left_open)
-    write_file(files.config, whole.to_toml())
+    if settled := {name: x for name, x in begun_in(files).items() if name in resolved.left_open}:
+        left_open = resolved.left_open.difference(settled)
+        whole = dataclasses.replace(resolved.with_values("run", **settled), left_open=left_open)
+        write_file(files.config, whole.to_toml())
 
 
 @contextmanager

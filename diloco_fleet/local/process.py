@@ -129,9 +129,7 @@ class RestartPolicy:
             return None
         if num_short_runs > self.max_restarts:
             return None
-        return float(
-            min(_BACKOFF_FIRST_S * 2 ** min(max(num_short_runs - 1, 0), 30), self.max_wait_s)
-        )
+        return min(_BACKOFF_FIRST_S * 2.0 ** min(max(num_short_runs - 1, 0), 30), self.max_wait_s)
 
 
 class Process:
@@ -182,14 +180,13 @@ class Process:
             log = self.spec.log.open("ab", buffering=0)
         self.attempt = Attempt(self.spec.log, self.spec.journal)
         try:
-            if self._has_reaper:
-                self.pid = self._spawn_under_reaper(log.fileno())
-            else:
-                self.pid = self._spawn(launch_command(list(self.spec.command)), log.fileno())
+            with log:
+                if self._has_reaper:
+                    self.pid = self._spawn_under_reaper(log.fileno())
+                else:
+                    self.pid = self._spawn(launch_command(list(self.spec.command)), log.fileno())
         except OSError as error:
             raise invalid(f"{self.name} cannot be started: {error}") from error
-        finally:
-            log.close()
         self._started = now
         self.state = State.RUNNING
 
@@ -223,8 +220,7 @@ class Process:
         with suppress(OSError):  # A full disk must not stop the supervisor.
             if self.spec.log.stat().st_size >= LOG_BYTES:
                 copy_to_segment(self.spec.log)
-        exit_code = self._popen.poll()
-        if exit_code is None:
+        if (exit_code := self._popen.poll()) is None:
             return False
         self._popen = self.pid = None
         if self._stop_requested and exit_code == 1 and self._is_torchrun_stop():

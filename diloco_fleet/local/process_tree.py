@@ -34,11 +34,8 @@ def reaper_command(command: Iterable[str], pipe: int) -> list[str]:
     return [sys.executable, "-Pm", __name__, str(os.getpid()), str(pipe), *command]
 
 
-def main(arguments: list[str]) -> NoReturn:
+def main(parent: int, pipe: int, command: list[str]) -> NoReturn:
     """Runs the program to its end, then ends its descendants, then exits as the program did."""
-    parent = int(arguments[0])
-    pipe = int(arguments[1])
-    command = arguments[2:]
     # Under nohup KILL_TREE is inherited as ignored, and an ignored signal may be discarded.
     signal.signal(KILL_TREE, signal.SIG_DFL)
     signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
@@ -108,4 +105,4 @@ def _die_of(number: int) -> None:
 
 
 if __name__ == "__main__":
-    main(sys.argv[1:])
+    main(int(sys.argv[1]), int(sys.argv[2]), sys.argv[3:])

@@ -85,7 +85,6 @@ def branch_from(
     from synchronizer_server.node.branch import branch_stores, parent_snapshot, tokens_at
 
     run = resolved.run.value
-    fleet = resolved.fleet.value
     name = parent_snapshot(source, choice).name
     if 0 < run.total_global_steps <= name.global_step:
         raise conflict(
@@ -98,7 +97,7 @@ def branch_from(
             "give a higher --total-tokens, which counts the parent's"
         )
     stores = [x for x in files.stores if presence.exists(x)]
-    own = fleet.snapshots or files.snapshots
+    own = resolved.fleet.value.snapshots or files.snapshots
     result = branch_stores(
         stores,
         run.run_id,
@@ -174,8 +173,7 @@ def list_snapshots(location: Path | Url) -> list[str]:
     """Returns one line per complete snapshot in a folder of snapshots, oldest first."""
     from synchronizer_server.store.snapshots import complete_snapshots
 
-    found = complete_snapshots(location)
-    if not found:
+    if not (found := complete_snapshots(location)):
         is_missing = isinstance(location, Path) and not presence.exists(location)
         why = ", because that folder does not exist" if is_missing else ""
         return [f"there is no complete snapshot in {location}{why}"]

@@ -316,10 +316,8 @@ class Resolved:
         """Replaces settings of a section, and their origin if one is given."""
         loaded = getattr(self, section)
         origins = {**loaded.origins, **dict.fromkeys(values if origin else (), origin)}
-        changed: dict[str, Any] = {
-            section: replace(loaded, value=replace(loaded.value, **values), origins=origins)
-        }
-        return replace(self, **changed)
+        changed = replace(loaded, value=replace(loaded.value, **values), origins=origins)
+        return replace(self, **{section: changed})
 
     def with_notes(self, *notes: str) -> Resolved:
         """Adds messages for the user."""
@@ -554,8 +552,7 @@ def _load_fleet(sources: _Sources) -> Loaded[FleetSettings]:
     """Loads the fleet's section. Paths become absolute, so that a run resumes from anywhere."""
     if not sources.flags.get("command") and (line := sources.environ.get(f"{ENV_PREFIX}COMMAND")):
         # Other lists are split at commas.
-        flags = {**sources.flags, "command": split_command(line)}
-        sources = replace(sources, flags=flags)
+        sources = replace(sources, flags={**sources.flags, "command": split_command(line)})
     fleet: Loaded[FleetSettings] = _load("fleet", sources, {})
     paths = {name: getattr(fleet.value, name) for name in ("checkpoints", "snapshots")}
     if fleet.value.command:
@@ -658,18 +655,13 @@ def _followed(file: Path | None, run: RunSettings) -> frozenset[str]:
     """
     if file is None or not run.total_global_steps:
         return frozenset()
-    in_file = {section: read_values(file, section) for section in ("run", "trainer")}
+    of_run, of_trainer = (read_values(file, section) for section in ("run", "trainer"))
+    schedule = of_trainer.get("total_global_steps")
     # A schedule that was spread over tokens had the run's length too.
-    before = in_file["trainer" if in_file["run"].get("total_tokens") else "run"].get(
-        "total_global_steps"
-    )
-    if (
-        not isinstance(before, int)
-        or before == run.total_global_steps
-        or in_file["trainer"].get("total_global_steps") != before
-    ):
+    before = schedule if of_run.get("total_tokens") else of_run.get("total_global_steps")
+    if not isinstance(before, int) or before == run.total_global_steps or schedule != before:
         return frozenset()
-    warmup = in_file["trainer"].get("warmup_steps")
+    warmup = of_trainer.get("warmup_steps")
     if warmup == _warmup(before) and run.total_global_steps <= _warmup(before):
         return frozenset({"total_global_steps", "warmup_steps"})
     return frozenset({"total_global_steps"})

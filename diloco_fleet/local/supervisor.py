@@ -389,8 +389,7 @@ class Supervisor:
         elif any(learner.state is State.DONE for learner in self._learners):
             self._finish()
         elif all(learner.ended for learner in self._learners):
-            failed = [x for x in self._learners if x.state not in (State.DRAINED, State.LEFT)]
-            if failed:
+            if failed := [x for x in self._learners if x.state not in (State.DRAINED, State.LEFT)]:
                 self._fail(failed[0])
             elif all(learner.state is State.DRAINED for learner in self._learners):
                 self._asked = True

@@ -64,7 +64,7 @@ def diloco(model: FleetModel, run: RunSettings, *, streaming: bool) -> Availabil
     num_fragments, overlap = (run.num_fragments, run.overlap) if streaming else (1, 0)
     bits = model.fragment_bits(run.codec_up, num_fragments)
     islands = [_Island(model, index, count) for index in range(count)]
-    reduced = deque([0.0] * (overlap + 1))
+    reduced = deque([0.0] * (overlap + 1), maxlen=overlap + 1)
     for step in itertools.count():
         if (needed_at := reduced[0]) >= model.duration:
             break
@@ -75,7 +75,6 @@ def diloco(model: FleetModel, run: RunSettings, *, streaming: bool) -> Availabil
         if due := (step + 1) * num_fragments // interval - step * num_fragments // interval:
             done_at = max(*ends, done_at) + all_reduce_s(model, due * bits, count)
         reduced.append(done_at)
-        reduced.popleft()
     intervals = np.concatenate([island.stepping for island in islands]).reshape(-1, 2)
     useful_s = sum(island.useful_s for island in islands)
     return summarize(useful_s / count / model.duration, intervals, model.duration)

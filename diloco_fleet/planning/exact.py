@@ -5,7 +5,7 @@ import math
 from array import array
 from collections import Counter, deque
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from decoupled_diloco.errors import Reason
 from decoupled_diloco.layout.in_flight import most_retained
@@ -29,9 +29,7 @@ from synchronizer_server.core import events as ev
 from synchronizer_server.core.records import ContributionRecord
 from synchronizer_server.core.state import Restored
 from synchronizer_server.core.synchronizer import SynchronizerCore
-
-if TYPE_CHECKING:
-    from synchronizer_server.tape.synthetic import SyntheticTape
+from synchronizer_server.tape.synthetic import SyntheticTape
 
 _LEAST_SHARE: Final = 0.1
 
@@ -440,8 +438,7 @@ class SimulatedLearner:
         return most_retained(run.overlap, self.core.due.span) if run.keeps_delayed_steps else 0
 
     def _keeps_all(self, fragment: int) -> bool:
-        is_unpushed = self._retained.is_unpushed(fragment)
-        return self._hub.run.keeps_delayed_steps and is_unpushed
+        return self._hub.run.keeps_delayed_steps and self._retained.is_unpushed(fragment)
 
     # -- messages from the synchronizer ----------------------------------------------------------
 
@@ -462,8 +459,7 @@ class SimulatedLearner:
 
     def accept(self, key: ev.PushKey) -> None:
         """Records that the synchronizer accepted a push."""
-        stamp = self._pushes.pop(key.global_step)
-        self.core.accepted(stamp)
+        self.core.accepted(self._pushes.pop(key.global_step))
         del self._pulls[key.global_step]
 
     def drop(self, key: ev.PushKey) -> None:

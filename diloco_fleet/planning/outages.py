@@ -8,7 +8,7 @@ import heapq
 import math
 import random
 from collections.abc import Iterator
-from dataclasses import dataclass
+from typing import NamedTuple
 
 from diloco_fleet.planning.model import FleetModel
 
@@ -32,8 +32,7 @@ def episodes(every_s: float, for_s: float, rng: random.Random) -> Iterator[tuple
         yield begin, end
 
 
-@dataclass(frozen=True, slots=True)
-class Stretch:
+class Stretch(NamedTuple):
     """An interval in which a learner steps with a fixed set of slices.
 
     Attributes:

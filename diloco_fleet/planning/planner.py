@@ -292,9 +292,8 @@ class Survey:
 
     def _lacks_bandwidth(self, run: RunSettings) -> bool:
         """Whether the link of a learner or of the hub is too slow for these settings."""
-        hub = size_hub(self.model, run, self.hub)
         fits = self._fits_hub(run) and _fits(self._model_for(run), run)
-        return "link" in hub.shortages() or not fits
+        return not fits or "link" in size_hub(self.model, run, self.hub).shortages()
 
     def _fits_hub(self, run: RunSettings) -> bool:
         return hub_traffic(self.model, run, self.num_sites) <= MOST_OF_LINK * self.hub.hub_link

@@ -80,8 +80,7 @@ class Hosts:
         ):
             if (value := getattr(self, name)) is not None and not least <= value <= 1e15:
                 flag = f"--{name.replace('_', '-')} {example}"
-                why = f"{name} is {value}; give {least:g} to 1e15, such as {flag}"
-                raise invalid(why)
+                raise invalid(f"{name} is {value}; give {least:g} to 1e15, such as {flag}")
         if self.ranks and self.ranks % (self.ranks_per_replica or 1):
             raise invalid(
                 f"{self.ranks} ranks do not form whole replicas of {self.ranks_per_replica}; give "

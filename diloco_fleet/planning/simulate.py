@@ -3,7 +3,7 @@
 import math
 import time
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Final, Literal
+from typing import Final, Literal
 
 import numpy as np
 
@@ -26,9 +26,7 @@ from diloco_fleet.planning.timeline import (
     make_timeline,
     measure_availability,
 )
-
-if TYPE_CHECKING:
-    from synchronizer_server.tape.synthetic import SyntheticTape
+from synchronizer_server.tape.synthetic import SyntheticTape
 
 Mode = Literal["auto", "exact", "skip"]
 
@@ -106,8 +104,7 @@ def simulate(
     began = time.process_time()
     check_run(run)
     run = replace(run, data_mode="shards")  # Simulated learners read no data.
-    check_size(model, run.num_learners, is_taped=tape is not None)
-    timelines = make_timelines(model, run.num_learners)
+    timelines = make_timelines(model, run.num_learners, is_taped=tape is not None)
     why_exact = "" if tape is None else "a tape is recorded"
     if mode != "exact" and tape is None:
         try:
@@ -122,13 +119,13 @@ def simulate(
     return _play(Hub(Kernel(), model, run, tape), timelines, began, why_exact)
 
 
-def make_timelines(model: FleetModel, num_learners: int) -> list[Timeline]:
+def make_timelines(model: FleetModel, num_learners: int, is_taped: bool = False) -> list[Timeline]:
     """Returns the timelines of the planned learners, followed by those of the scavenged ones.
 
     Raises:
         UsageError: CONFIG_CONFLICT if the fleet is impossible or would not fit into memory.
     """
-    check_size(model, num_learners)
+    check_size(model, num_learners, is_taped=is_taped)
     count = num_learners + model.scavenged
     return [make_timeline(model, index, num_learners) for index in range(count)]
 

@@ -73,6 +73,7 @@ def size_matrices(model: FleetModel, run: RunSettings, hub: Hub, num_shards: int
     fragment = model.params / run.num_fragments
     own = fragment / num_shards
     largest = min(_LONGER_SIDE * width**2, fragment)
+    largest_part = min(_LONGEST_SIDE * width**2, fragment)
     band = min(_LONGER_SIDE * width * min(width, optimizer.band_side or width), fragment)
     cuts_per_shard = (num_shards - 1) / num_shards
     if optimizer.band_side:  # See `choose_workers`.
@@ -93,9 +94,7 @@ def size_matrices(model: FleetModel, run: RunSettings, hub: Hub, num_shards: int
         threads=threads,
         round_s=busiest * element_s / threads + waiting_s,
         keeps_up=most_moved * travel_s <= _MOST_EXCHANGING * period_s,
-        memory_bytes=costs.MATRIX_COPIES
-        * costs.FP32_BYTES
-        * min(_LONGEST_SIDE * width**2, fragment),
+        memory_bytes=costs.MATRIX_COPIES * costs.FP32_BYTES * largest_part,
         bits_per_s=element_bits * moved / period_s,
     )
 

@@ -169,7 +169,6 @@ class _Reports:
         self._is_needed = run.quorum >= len(timelines)
         self._fresh: set[int] = set()
         self._ready: set[int] = set()
-        self._stepped: set[int] = set()
         self._stream = itertools.chain.from_iterable(_batches(model, timelines))
         self._next = next(self._stream)
         self._own_s: dict[int, float] = {}
@@ -185,14 +184,13 @@ class _Reports:
         fresh = self._fresh
         ready = self._ready
         at, rank = now
-        while not fresh or len(ready) < (len(self._stepped) if enough is None else enough):
+        while not fresh or len(ready) < (len(self._reported_at) if enough is None else enough):
             if self._next > until:
                 return max(now, until)
             at, rank, own_s = self._next
             self._next = next(self._stream)
             fresh.add(rank)
             ready.add(rank)
-            self._stepped.add(rank)
             if own_s:
                 self._own_s[rank] = own_s
             self._plan(at, rank)

@@ -114,10 +114,9 @@ class Timeline:
 
 def make_timeline(model: FleetModel, index: int, num_learners: int) -> Timeline:
     """Draws the timeline of a learner; those from ``num_learners`` on are scavenged."""
-    chips = model.chips / num_learners
     rng = source(model, "failures", index)
-    drawn = list(stretches(model, chips, model.duration + model.step, rng))
-    begin, end, share, is_cut = np.array([(x.begin_s, x.end_s, x.share, x.is_cut) for x in drawn]).T
+    drawn = list(stretches(model, model.chips / num_learners, model.duration + model.step, rng))
+    begin, end, share, is_cut = np.array(drawn).T
     times = StepTimes(model, index, num_learners)
     if times.is_constant:
         counts = ((end - begin + _ROUNDING_S) // model.step).astype(np.int64)

@@ -172,9 +172,7 @@ class Cluster(Kubectl):
         scope = "" if resource in _OUTSIDE_NAMESPACES else f"namespaces/{self.namespace}/"
         api = f"apis/{_GROUPS[resource]}" if resource in _GROUPS else "api"
         url = quote(f"/{api}/v1/{scope}{path}")
-        answer = self.request(self.in_context(path), method, f"{url}?{query}", body)
-        found: Object = json.loads(answer)
-        return found
+        return dict(json.loads(self.request(self.in_context(path), method, f"{url}?{query}", body)))
 
 
 @contextmanager
@@ -193,13 +191,10 @@ def grpc_port(pod: Object) -> int:
     Raises:
         DilocoError: TARGET_NOT_FOUND if the pod declares none.
     """
-    ports = [port for x in pod["spec"]["containers"] for port in x.get("ports") or ()]
-    found = [int(port["containerPort"]) for port in ports if port.get("name") == "grpc"]
-    if not found:
-        raise DilocoError(
-            Reason.TARGET_NOT_FOUND, f"{name_of(pod)} has no port that is called grpc"
-        )
-    return found[0]
+    for port in (port for x in pod["spec"]["containers"] for port in x.get("ports") or ()):
+        if port.get("name") == "grpc":
+            return int(port["containerPort"])
+    raise DilocoError(Reason.TARGET_NOT_FOUND, f"{name_of(pod)} has no port that is called grpc")
 
 
 def name_of(found: Object) -> str:

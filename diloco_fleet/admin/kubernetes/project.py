@@ -60,9 +60,8 @@ class Release:
     def installed(self) -> Object:
         """Returns all values of the installed release, defaults included; empty without one."""
         try:
-            return dict(
-                json.loads(self._helm("get", "values", self.name, "--all", "--output=json"))
-            )
+            answer = self._helm("get", "values", self.name, "--all", "--output=json")
+            return dict(json.loads(answer))
         except UsageError as error:
             if "release: not found" in error.message:
                 return {}

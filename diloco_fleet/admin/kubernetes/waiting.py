@@ -119,10 +119,9 @@ class Waiter:
             why = "it has failed"
         if not why:
             return ""
-        for pod in sorted(pods, key=lambda x: x["metadata"]["creationTimestamp"]):
-            if is_over(pod):
-                self.echo(printable(cluster.last_output(name_of(pod))))
-                break
+        if ended := list(filter(is_over, pods)):
+            first = min(ended, key=lambda x: x["metadata"]["creationTimestamp"])
+            self.echo(printable(cluster.last_output(name_of(first))))
         raise DilocoError(Reason.COMMAND_FAILED, f"{job} in {cluster.where} takes no step: {why}")
 
 
@@ -152,9 +151,8 @@ def _lacking_image(pods: list[Object]) -> str:
     kinds = ("initContainerStatuses", "containerStatuses")
     containers = (x for pod in pods for kind in kinds for x in pod["status"].get(kind, ()))
     waiting = (x.get("state", {}).get("waiting", {}) for x in containers)
-    return next(
-        (x.get("message", x["reason"]) for x in waiting if x.get("reason") in _NO_IMAGE), ""
-    )
+    lacking = (x.get("message", x["reason"]) for x in waiting if x.get("reason") in _NO_IMAGE)
+    return next(lacking, "")
 
 
 def _is_finished(hub: Cluster) -> bool:

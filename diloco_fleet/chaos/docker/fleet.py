@@ -21,7 +21,7 @@ from diloco_fleet.chaos.docker.links import LinkedContainer
 from diloco_fleet.chaos.naming import Slot, name_slots, parse_named
 from diloco_fleet.chaos.sample import ALL_ENDED, Sample
 from diloco_fleet.chaos.targets import is_learner
-from diloco_fleet.chaos.undo import impossible
+from diloco_fleet.chaos.undo import impossible, not_found
 from diloco_fleet.report.records import RunMetrics
 from diloco_fleet.run_files import is_synchronizer
 
@@ -111,7 +111,7 @@ class ComposedFleet:
         if not exists(self._containers[name]):
             self.refresh()
             if name not in self.present:
-                raise DilocoError(Reason.TARGET_NOT_FOUND, f"the container of {name} is gone")
+                raise not_found(f"the container of {name} is gone")
         return self._containers[name]
 
     def linked(self, name: str) -> LinkedContainer:
@@ -122,7 +122,7 @@ class ComposedFleet:
         """
         container = self.container(name)
         if (pid := pid_of(container)) <= 0:
-            raise DilocoError(Reason.TARGET_NOT_FOUND, f"{name} is not running now")
+            raise not_found(f"{name} is not running now")
         ipv6 = any(x.get("GlobalIPv6Address") for x in networks_of(container).values())
         return LinkedContainer(name=name, container_id=str(container.id), pid=pid, ipv6=ipv6)
 
@@ -144,9 +144,8 @@ class ComposedFleet:
             ports = container.attrs["NetworkSettings"].get("Ports") or {}
             # It may publish its status page, too.
             port = setting(container, "address").rpartition(":")[2]
-            bindings = ports.get(f"{port}/tcp") or [
-                x for each in ports.values() for x in each or ()
-            ]
+            published = [x for each in ports.values() for x in each or ()]
+            bindings = ports.get(f"{port}/tcp") or published
             if not bindings:
                 raise UsageError(
                     Reason.TARGET_NOT_FOUND,
@@ -178,9 +177,8 @@ class ComposedFleet:
             if folder and (texts := _journals(container, folder)):
                 # Read synchronizers last, so their journals hold every applied round.
                 later = _journals(container, folder).items()
-                return parse_named(
-                    texts | {x: text for x, text in later if is_synchronizer(x)}, ids
-                )
+                texts |= {x: text for x, text in later if is_synchronizer(x)}
+                return parse_named(texts, ids)
         return RunMetrics()
 
 
@@ -238,9 +236,7 @@ def engine_errors(what: str | None) -> Iterator[None]:
     try:
         yield
     except NotFound as error:
-        raise DilocoError(
-            Reason.TARGET_NOT_FOUND, f"{what} is gone: {error.explanation}"
-        ) from error
+        raise not_found(f"{what} is gone: {error.explanation}") from error
     except APIError as error:
         raise impossible(f"the engine rejected a call for {what}: {error.explanation}") from error
     except (DockerException, requests.RequestException) as error:

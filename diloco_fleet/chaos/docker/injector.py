@@ -45,14 +45,11 @@ def connect(project: str, security: Security) -> DockerInjector:
         client = docker.from_env()
         client.ping()
     except (docker.errors.DockerException, requests.RequestException, OSError) as error:
+        message = f"the container engine does not answer; start it ({' '.join(str(error).split())})"
         if "permission denied" in str(error).lower():
             message = (
                 "no permission to the socket of the container engine; use a user of its group "
                 "(docker), or root"
-            )
-        else:
-            message = (
-                f"the container engine does not answer; start it ({' '.join(str(error).split())})"
             )
         raise UsageError(Reason.ENGINE_UNAVAILABLE, message) from error
     return DockerInjector(client, project, security=security)

@@ -154,8 +154,7 @@ class PacketDelay:
             wait_s = max(give_up - time.monotonic(), 0.0)
             if not select.select([output], [], [], wait_s)[0]:
                 raise impossible(f"packets of {self._name} are not held within {_BEGIN_S:g} s")
-            chunk = os.read(output.fileno(), 1024)
-            if not chunk:
+            if not (chunk := os.read(output.fileno(), 1024)):
                 raise impossible(f"packets of {self._name} cannot be held: {self._last_error()}")
             self._output += chunk
 

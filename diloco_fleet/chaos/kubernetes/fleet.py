@@ -107,12 +107,9 @@ class KubernetesFleet:
         by_slot: dict[Slot, dict[int, Object]] = defaultdict(dict)
         for pod, index in listed:
             by_slot[_slot(pod, index)][completion_index(pod)] = pod
-        here = {}
-        for name, slot in self._slots.items():
-            pods = by_slot[slot]
-            self._members[name] = [pods[index] for index in sorted(pods)]
-            if 0 in pods:
-                here[name] = pods[0]
+        by_name = {name: by_slot[slot] for name, slot in self._slots.items()}
+        self._members = {name: [pods[x] for x in sorted(pods)] for name, pods in by_name.items()}
+        here = {name: pods[0] for name, pods in by_name.items() if 0 in pods}
         for name, pod in here.items():
             before = self._pods.get(name)
             if before is not None and _meta(before, "uid") != _meta(pod, "uid"):
@@ -143,10 +140,9 @@ class KubernetesFleet:
             DilocoError: TARGET_NOT_FOUND if there is none or it has ended.
         """
         self.refresh()
-        pod = self._pods[name] if name in self._present else None
-        if pod is None or is_over(pod):
+        if name not in self._present or is_over(self._pods[name]):
             raise DilocoError(Reason.TARGET_NOT_FOUND, f"{name} has no pod that runs now")
-        return pod
+        return self._pods[name]
 
     def pods(self, names: Iterable[str]) -> dict[str, Object]:
         """Returns the pods at the last `refresh` by name, omitting missing ones."""
@@ -233,10 +229,9 @@ class KubernetesFleet:
         if name not in self._present:
             return ""
         pod = self._pods[name]
+        container = main_container(pod)["name"]
         try:
-            return self.cluster(name).execute(
-                name_of(pod), main_container(pod)["name"], ["sh", "-c", script]
-            )[1]
+            return self.cluster(name).execute(name_of(pod), container, ["sh", "-c", script])[1]
         except DilocoError as error:
             if error.reason is Reason.ENGINE_UNAVAILABLE:
                 raise
@@ -254,11 +249,9 @@ class KubernetesFleet:
         """
         self.refresh()
         for name in sorted(names, key=lambda name: (is_synchronizer(name), name)):
-            files = _written(name, self._pods[name]) if name in self._present else ""
-            if not files:
-                continue
-            read = self._read.setdefault(_meta(self._pods[name], "uid"), {})
-            self._keep(name, self._shell(name, _reading(files, read)), read)
+            if name in self._present and (files := _written(name, self._pods[name])):
+                read = self._read.setdefault(_meta(self._pods[name], "uid"), {})
+                self._keep(name, self._shell(name, _reading(files, read)), read)
 
     def _keep(self, name: str, output: str, read: dict[str, int]) -> None:
         """Stores new lines without duplicates. A file may outlive its pod and be read again."""
@@ -307,10 +300,8 @@ def _num_restarts(pod: Object) -> int:
 
 def _runs(pod: Object) -> bool:
     statuses = pod.get("status", {}).get("containerStatuses") or []
-    up = [x for x in statuses if x["name"] == main_container(pod)["name"]]
-    return "deletionTimestamp" not in pod["metadata"] and any(
-        "running" in (status.get("state") or {}) for status in up
-    )
+    running = {x["name"] for x in statuses if "running" in (x.get("state") or {})}
+    return "deletionTimestamp" not in pod["metadata"] and main_container(pod)["name"] in running
 
 
 def _meta(found: Object, key: str) -> str:
@@ -329,10 +320,9 @@ def _slots(workloads: Iterable[Object], cluster: int) -> list[Slot]:
             first = (spec.get("ordinals") or {}).get("start", 0)
             numbers = range(first, first + spec.get("replicas", 1))
         labels = labels_of(spec["template"])
-        name = name_of(found)
         role = labels.get(ROLE, "")
         shard_of = labels.get(_SHARD_OF, "")
-        slots += [Slot(role, name, number, shard_of, cluster) for number in numbers]
+        slots += [Slot(role, name_of(found), number, shard_of, cluster) for number in numbers]
     return slots
 
 

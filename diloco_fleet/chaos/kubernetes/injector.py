@@ -135,8 +135,7 @@ class KubernetesInjector(Injector):
 
     def _freeze_refusal(self, fault: Fault) -> str:
         """Returns a message if a possible target cannot be frozen; otherwise empty."""
-        names = possible_targets(fault.who, self.names)
-        for name, pod in self._fleet.pods(names).items():
+        for name, pod in self._fleet.pods(possible_targets(fault.who, self.names)).items():
             if not shares_processes(pod):
                 return (
                     f"the process of {name} is PID 1 of its container, which ignores "

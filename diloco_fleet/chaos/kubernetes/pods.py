@@ -6,13 +6,12 @@ from functools import partial
 from itertools import pairwise
 from typing import Final
 
-from decoupled_diloco.errors import DilocoError, Reason
 from diloco_fleet.admin.kubernetes.cluster import Cluster, Object, may_be_gone, name_of
 from diloco_fleet.admin.kubernetes.kubectl import ConflictError, HeldUpError
 from diloco_fleet.chaos.kubernetes.fleet import main_container, role_of
 from diloco_fleet.chaos.kubernetes.partition import MARK
 from diloco_fleet.chaos.targets import LEARNER
-from diloco_fleet.chaos.undo import ActiveFault, Keep, impossible
+from diloco_fleet.chaos.undo import ActiveFault, Keep, impossible, not_found
 
 FROZEN: Final = f"{MARK}/frozen"
 """Label of a pod whose process is frozen."""
@@ -85,10 +84,8 @@ def signal_pod(cluster: Cluster, pod: Object, signal: str) -> None:
     if code is None:
         raise impossible(f"the connection to pod {name} ended during SIG{signal}")
     if code:
-        raise DilocoError(
-            Reason.TARGET_NOT_FOUND,
-            f"no process {program} of pod {name} was reached: {' '.join(output.split())}",
-        )
+        output = " ".join(output.split())
+        raise not_found(f"no process {program} of pod {name} was reached: {output}")
 
 
 def _program(pod: Object) -> str:

@@ -68,8 +68,7 @@ class PolicyPartition(Partition):
 def _refusal_in(fleet: KubernetesFleet, cluster: Cluster) -> str:
     if why := cluster.refusal(RIGHTS):
         return why
-    pods = fleet.pods(fleet.names_in(cluster)).values()
-    labels = [labels_of(pod) for pod in pods]
+    labels = [labels_of(pod) for pod in fleet.pods(fleet.names_in(cluster)).values()]
     for policy in cluster.items("networkpolicies"):
         name = name_of(policy)
         spec = policy["spec"]
@@ -146,11 +145,10 @@ def selects(selector: Mapping[str, Any] | None, labels: Mapping[str, str]) -> bo
 def _holds(expression: Mapping[str, Any], labels: Mapping[str, str]) -> bool:
     key = expression["key"]
     operator = expression["operator"]
-    values = expression.get("values", ())
     if operator == "Exists":
         return key in labels
     if operator == "DoesNotExist":
         return key not in labels
-    among = labels.get(key) in values
+    among = labels.get(key) in expression.get("values", ())
     # NotIn also matches if the label is missing.
     return among if operator == "In" else not among

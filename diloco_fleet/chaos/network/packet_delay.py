@@ -37,8 +37,6 @@ _QUEUES: Final = range(20_000, 60_000)
 _TRIES: Final = 100
 _LOCK_S: Final = 10
 _BRIDGES: Final = Path("/proc/sys/net/bridge")
-_IPV4 = "iptables"
-_IPV6 = "ip6tables"
 
 
 class DelayLine:
@@ -90,7 +88,7 @@ def make_rules(queue: int, devices: Iterable[str], *, both: bool, ipv6: bool) ->
     # Each direction uses its own chain. An accepted packet skips the rest of its chain, and must
     # not skip the rules of the receiving container.
     chains = {"FORWARD": "--physdev-in"} | ({"POSTROUTING": "--physdev-out"} if both else {})
-    programs = (_IPV4, _IPV6) if ipv6 else (_IPV4,)
+    programs = ("iptables", "ip6tables") if ipv6 else ("iptables",)
     return [partial(command, *each) for each in product(programs, devices, chains)]
 
 
@@ -110,7 +108,7 @@ def remove_rules(host: Host, rules: Iterable[Rule]) -> None:
 
 def refusal(host: Host) -> str:
     """Returns why packets cannot be held on this host; empty if they can. Changes nothing."""
-    if why := host.refusal() or host.missing("nsenter", "unshare", "ip", _IPV4):
+    if why := host.refusal() or host.missing("nsenter", "unshare", "ip", "iptables"):
         return why
     switch = _BRIDGES / "bridge-nf-call-iptables"
     if not presence.exists(switch):

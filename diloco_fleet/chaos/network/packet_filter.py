@@ -22,7 +22,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from typing import Final
 
-_NETLINK_NETFILTER: Final = 12
+NETLINK_NETFILTER: Final = 12
 _SO_SNDBUFFORCE: Final = 32
 _NFTABLES: Final = 10
 _ERROR = 2
@@ -43,8 +43,8 @@ _IP_HEADER = 1
 _TCP_HEADER = 2
 _EQUAL = 0
 _NOT_EQUAL = 1
-_DROP = 0
-_ACCEPT = 1
+DROP = 0
+ACCEPT = 1
 _POLL_S: Final = 1.0
 
 
@@ -73,7 +73,7 @@ def apply(
     Raises:
         OSError: the kernel rejected the rules.
     """
-    hosts = [(x, _DROP) for x in _resolve(deny)] + [(x, _ACCEPT) for x in _resolve(allow)]
+    hosts = [(x, DROP) for x in _resolve(deny)] + [(x, ACCEPT) for x in _resolve(allow)]
     messages = [*_removal(table), _message(_NEW_TABLE, _CREATE, _text(1, table))]
     # The offsets are those of the peer's address, the peer's port and our port.
     for chain, hook, (peer, peer_port, own_port) in (
@@ -83,11 +83,11 @@ def apply(
         if direction not in (chain, "both"):
             continue
         rules = [
-            (_match(_IP_HEADER, 9, bytes([socket.IPPROTO_TCP]), _NOT_EQUAL), _ACCEPT),
-            (_match(_IP_HEADER, peer, bytes([127])), _ACCEPT),
+            (_match(_IP_HEADER, 9, bytes([socket.IPPROTO_TCP]), _NOT_EQUAL), ACCEPT),
+            (_match(_IP_HEADER, peer, bytes([127])), ACCEPT),
             *((_match(_IP_HEADER, peer, address), verdict) for address, verdict in hosts),
-            *((_match(_TCP_HEADER, peer_port, struct.pack("!H", x)), _DROP) for x in remote_ports),
-            *((_match(_TCP_HEADER, own_port, struct.pack("!H", x)), _DROP) for x in local_ports),
+            *((_match(_TCP_HEADER, peer_port, struct.pack("!H", x)), DROP) for x in remote_ports),
+            *((_match(_TCP_HEADER, own_port, struct.pack("!H", x)), DROP) for x in local_ports),
         ]
         hooked = _nested(4, _number(1, hook), _number(2, 0))
         messages.append(_message(_NEW_CHAIN, _CREATE, _text(1, table), _text(3, chain), hooked))
@@ -124,11 +124,10 @@ def _resolve(hosts: Iterable[str]) -> Iterator[bytes]:
 
 
 def _exists(table: str) -> bool:
-    try:
+    with suppress(FileNotFoundError):
         _send(_message(_GET_TABLE, 0, _text(1, table)))
-    except FileNotFoundError:
-        return False
-    return True
+        return True
+    return False
 
 
 def _removal(table: str) -> list[bytes]:
@@ -140,7 +139,7 @@ def _removal(table: str) -> list[bytes]:
 def _match(header: int, offset: int, value: bytes, operator: int = _EQUAL) -> bytes:
     """Returns expressions that load bytes of a header into register 1 and compare them."""
     load = _number(1, 1), _number(2, header), _number(3, offset), _number(4, len(value))
-    compare = _number(1, 1), _number(2, operator), _nested(3, _attribute(1, value))
+    compare = _number(1, 1), _number(2, operator), _nested(3, attribute(1, value))
     return _expression("payload", *load) + _expression("cmp", *compare)
 
 
@@ -152,20 +151,21 @@ def _expression(name: str, *attributes: bytes) -> bytes:
     return _nested(1, _text(1, name), _nested(2, *attributes))
 
 
-def _attribute(kind: int, value: bytes) -> bytes:
+def attribute(kind: int, value: bytes) -> bytes:
+    """Encodes a netlink attribute, padded to a multiple of four bytes."""
     return struct.pack("=HH", 4 + len(value), kind) + value + bytes(-len(value) % 4)
 
 
 def _nested(kind: int, *attributes: bytes) -> bytes:
-    return _attribute(kind | _NESTED, b"".join(attributes))
+    return attribute(kind | _NESTED, b"".join(attributes))
 
 
 def _number(kind: int, value: int) -> bytes:
-    return _attribute(kind, struct.pack("!I", value))
+    return attribute(kind, struct.pack("!I", value))
 
 
 def _text(kind: int, value: str) -> bytes:
-    return _attribute(kind, value.encode() + b"\0")
+    return attribute(kind, value.encode() + b"\0")
 
 
 def _message(command: int, flags: int, *attributes: bytes) -> bytes:
@@ -183,7 +183,7 @@ def _commit(messages: Iterable[bytes]) -> None:
 
 def _send(data: bytes) -> None:
     """Sends messages and raises the kernel's first error as an OSError."""
-    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_NETFILTER) as kernel:
+    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, NETLINK_NETFILTER) as kernel:
         # A batch must fit into the buffer. The default suffices for about 500 hosts.
         with suppress(PermissionError):
             kernel.setsockopt(socket.SOL_SOCKET, _SO_SNDBUFFORCE, max(len(data), 1 << 16))

@@ -14,10 +14,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from diloco_fleet.chaos.network.packet_filter import ACCEPT, DROP, NETLINK_NETFILTER, attribute
+
 QUEUE_PACKETS: Final = 20_000
 """Capacity of a queue in packets. The kernel drops the excess."""
 
-_NETLINK_NETFILTER: Final = 12
 _SOL_NETLINK: Final = 270
 _NETLINK_NO_ENOBUFS: Final = 5
 _SO_RCVBUFFORCE: Final = 33
@@ -51,8 +52,6 @@ _COPY_NUMBER: Final = 1
 _KEEP_WHOLE: Final = 4
 """Queues GSO packets without segmenting them (NFQA_CFG_F_GSO)."""
 
-_DROP = 0
-_ACCEPT = 1
 _TYPE_MASK: Final = 0x3FFF
 
 _MESSAGE: Final = struct.Struct("=IHHII")
@@ -70,10 +69,6 @@ class Answer:
     code: int
 
 
-def _attribute(kind: int, value: bytes) -> bytes:
-    return _ATTRIBUTE.pack(_ATTRIBUTE.size + len(value), kind) + value + bytes(-len(value) % 4)
-
-
 def _message(kind: int, queue: int, attributes: bytes, sequence: int = 0) -> bytes:
     body = _FAMILY.pack(socket.AF_UNSPEC, 0, queue) + attributes
     flags = _REQUEST | (_ACKNOWLEDGE if sequence else 0)
@@ -85,25 +80,22 @@ def encode_setup(queue: int) -> list[bytes]:
     """Encodes the messages that bind a queue. They are numbered from 1 and acknowledged."""
     flags = _U32.pack(_KEEP_WHOLE)
     settings = (
-        _attribute(_COMMAND, struct.pack("!BxH", _BIND, 0)),
-        _attribute(_LENGTH, _U32.pack(QUEUE_PACKETS)),
-        _attribute(_FLAGS, flags) + _attribute(_MASK, flags),
-        _attribute(_COPY, struct.pack("!IB", 0, _COPY_NUMBER)),
+        attribute(_COMMAND, struct.pack("!BxH", _BIND, 0)),
+        attribute(_LENGTH, _U32.pack(QUEUE_PACKETS)),
+        attribute(_FLAGS, flags) + attribute(_MASK, flags),
+        attribute(_COPY, struct.pack("!IB", 0, _COPY_NUMBER)),
     )
-    return [
-        _message(_CONFIG, queue, setting, sequence)
-        for sequence, setting in enumerate(settings, start=1)
-    ]
+    return [_message(_CONFIG, queue, x, sequence) for sequence, x in enumerate(settings, start=1)]
 
 
 def encode_drop(queue: int, packet: int) -> bytes:
     """Encodes the verdict that drops a packet."""
-    return _message(_VERDICT, queue, _attribute(_OF_VERDICT, struct.pack("!II", _DROP, packet)))
+    return _message(_VERDICT, queue, attribute(_OF_VERDICT, struct.pack("!II", DROP, packet)))
 
 
 def encode_accept_up_to(queue: int, packet: int) -> bytes:
     """Encodes the verdict that accepts a packet and all earlier ones."""
-    verdict = _attribute(_OF_VERDICT, struct.pack("!II", _ACCEPT, packet))
+    verdict = attribute(_OF_VERDICT, struct.pack("!II", ACCEPT, packet))
     return _message(_VERDICT_UP_TO, queue, verdict)
 
 
@@ -142,7 +134,7 @@ class PacketQueue(socket.socket):
     """
 
     def __init__(self, number: int) -> None:
-        super().__init__(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_NETFILTER)
+        super().__init__(socket.AF_NETLINK, socket.SOCK_RAW, NETLINK_NETFILTER)
         self.number = number
         self._waiting: list[int] = []
         self._answered = 0
@@ -197,8 +189,6 @@ class PacketQueue(socket.socket):
 
 def _bound() -> set[int]:
     """Returns the numbers of the queues that have a listener."""
-    try:
-        lines = _QUEUES.read_text(encoding="ascii").splitlines()
-    except OSError:
-        return set()
-    return {int(line.split()[0]) for line in lines}
+    with suppress(OSError):
+        return {int(line.split()[0]) for line in _QUEUES.read_text(encoding="ascii").splitlines()}
+    return set()

@@ -230,14 +230,13 @@ class ProxiedLink:
 
     async def _serve(self) -> None:
         """Takes connections until it is cancelled."""
-        loop = asyncio.get_running_loop()
         while True:
-            client, _ = await loop.sock_accept(self._listener)
+            client, _ = await self._loop.sock_accept(self._listener)
             self.num_accepted += 1
             if self._broken:
                 _reset(client)
                 continue
-            task = loop.create_task(self._carry(client))
+            task = self._loop.create_task(self._carry(client))
             self.connections.add(task)
             task.add_done_callback(self.connections.discard)
 
@@ -277,7 +276,7 @@ class ProxiedLink:
             server = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET)
             ends.append(server)
             _prepare(server)
-            await asyncio.get_running_loop().sock_connect(server, (host, port))
+            await self._loop.sock_connect(server, (host, port))
             async with asyncio.TaskGroup() as group:
                 group.create_task(_pipe(client, server, self.ways[Way.UP]))
                 group.create_task(_pipe(server, client, self.ways[Way.DOWN]))

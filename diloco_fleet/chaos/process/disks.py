@@ -179,13 +179,9 @@ def hang(snapshots: Path) -> None:
 def end_hang(snapshots: Path) -> None:
     """Ends `hang`. The waiting readers see an empty manifest, which they skip."""
     pipe = _pipe_in(snapshots)
-    with storage_errors(pipe, "removing"), suppress(FileNotFoundError):
-        # While a writer holds the pipe, no reader can begin to wait for the next one.
-        descriptor = os.open(pipe, os.O_RDWR)
-        try:
-            shutil.rmtree(pipe.parent)
-        finally:
-            os.close(descriptor)
+    # While a writer holds the pipe, no reader can begin to wait for the next one.
+    with storage_errors(pipe, "removing"), suppress(FileNotFoundError), pipe.open("r+b", 0):
+        shutil.rmtree(pipe.parent)
 
 
 def _pipe_in(snapshots: Path) -> Path:

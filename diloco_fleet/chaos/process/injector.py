@@ -24,7 +24,7 @@ from diloco_fleet.chaos.process import disks
 from diloco_fleet.chaos.sample import Sample
 from diloco_fleet.chaos.scenario import OF_NODES, SIGNALS, Fault, FaultKind
 from diloco_fleet.chaos.targets import is_shard
-from diloco_fleet.chaos.undo import ActiveFault, impossible
+from diloco_fleet.chaos.undo import ActiveFault, impossible, not_found
 from diloco_fleet.chaos.watch import Watch, with_answers
 from diloco_fleet.local.process import Restart
 from diloco_fleet.local.settings import Resolved, begun_in, resolve_resumed, stored_fleet
@@ -132,9 +132,7 @@ class LocalInjector(Injector):
             with _open_child(pid, self.describe().pid) as process:
                 yield process
         except ProcessLookupError as error:
-            raise DilocoError(
-                Reason.TARGET_NOT_FOUND, f"{name} is not running now, so it cannot be a target"
-            ) from error
+            raise not_found(f"{name} is not running now, so it cannot be a target") from error
         except PermissionError as error:
             raise impossible(f"{name} belongs to another user: {error.strerror}") from error
 

@@ -69,8 +69,7 @@ class Wiring:
 
     def _link(self, connects: str, listens: str, address: str) -> ProxiedLink:
         if (connects, listens) not in self.links:
-            link = self._proxies.link(f"{connects} to {listens}", address)
-            self.links[connects, listens] = link
+            self.links[connects, listens] = self._proxies.link(f"{connects} to {listens}", address)
         return self.links[connects, listens]
 
     def _replaced(self, connects: str, text: str) -> str:

@@ -8,7 +8,7 @@ import pytest
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.rpc.channel import is_loopback
 from decoupled_diloco.settings import RunSettings
-from diloco_fleet.local.plan import child_environment, free_ports, make_plan
+from diloco_fleet.local.plan import check_machine, child_environment, free_ports, make_plan
 from diloco_fleet.local.prepare import existing_run, new_run, with_corpus, write_run
 from diloco_fleet.local.process import ProcessSpec
 from diloco_fleet.local.settings import resolve
@@ -205,9 +205,9 @@ def test_fleet_json_that_is_damaged_is_refused(tmp_path: Path) -> None:
             read_fleet(tmp_path / "fleet.json")
 
 
-def test_more_learners_than_a_machine_can_run_are_refused_before_anything_starts(tmp_path) -> None:
+def test_more_learners_than_a_machine_can_run_are_refused_before_anything_starts() -> None:
     with pytest.raises(UsageError, match="at most 256 learners") as caught:
-        make_plan(settled(num_learners=257), RunFiles(tmp_path), {})
+        check_machine(settled(num_learners=257), {})
     assert caught.value.reason is Reason.CONFIG_INVALID
 
 
