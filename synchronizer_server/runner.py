@@ -24,9 +24,6 @@ class Runner(Protocol):
         """
         return self.submit(job)
 
-    def close(self) -> None:
-        """Waits for submitted jobs and accepts no new ones."""
-
 
 class ThreadRunner:
     """Runs jobs in a dedicated thread, so that reports and streams never wait for a merge.

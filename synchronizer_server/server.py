@@ -50,7 +50,7 @@ from synchronizer_server.membership.base import Membership
 from synchronizer_server.membership.redis import RedisMembership
 from synchronizer_server.membership.redis_address import require_secure_redis
 from synchronizer_server.membership.redis_client import RedisClient
-from synchronizer_server.membership.redis_credentials import RedisFiles
+from synchronizer_server.membership.redis_connections import RedisFiles
 from synchronizer_server.membership.redis_lease import RedisLease
 from synchronizer_server.merge.flattening import threads_for
 from synchronizer_server.node.election_setup import new_election
@@ -60,7 +60,7 @@ from synchronizer_server.node.ports import COMMON_SERVICES, SERVICES, Ports
 from synchronizer_server.node.run_settings import SettingsAdopted, SettingsChoice
 from synchronizer_server.node.shard import ShardProcess
 from synchronizer_server.node.snapshot_folder import WAIT_S, SnapshotFolder
-from synchronizer_server.node.standby_snapshots import keep_standby_snapshots
+from synchronizer_server.node.standby import keep_standby_snapshots
 from synchronizer_server.rpc.refusals import Refusals
 from synchronizer_server.runner import Runner, ThreadRunner
 from synchronizer_server.service.admin import AdminService
@@ -108,6 +108,7 @@ class Server:
         is_alone = settings.durability == "standby" and not settings.peers
         self._durability = "disk" if is_alone else settings.durability
         self._stopping = asyncio.Event()
+        self._tensors_runner = ThreadRunner("tensors")
         self._store_runner = ThreadRunner("store")
         self._store_watch = StoreWatch(self._store_runner, settings.store, time.monotonic)
         self._replication_runner = ThreadRunner("replication")
@@ -163,7 +164,7 @@ class Server:
         resources = Resources(
             store=store,
             membership=membership,
-            tensors_runner=ThreadRunner("tensors"),
+            tensors_runner=self._tensors_runner,
             store_runner=store_runner,
             snapshot_runner=self._snapshot_runner,
             digest_runner=self._digest_runner,
@@ -196,7 +197,7 @@ class Server:
             election = None if lease_store is None else self._election(lease_store, resources)
             return await self._serve(resources, election, scrubber)
         finally:
-            self._close_runners(resources)
+            self._close_runners()
             store.close()
             await membership.aclose()
 
@@ -208,9 +209,9 @@ class Server:
         staging = self._settings.store / STAGING
         return staging, SnapshotUploads(RemoteSnapshots(location), staging, self._upload_runner)
 
-    def _close_runners(self, resources: Resources) -> None:
-        resources.tensors_runner.close()
-        resources.store_runner.close()
+    def _close_runners(self) -> None:
+        self._tensors_runner.close()
+        self._store_runner.close()
         self._replication_runner.close()
         self._snapshot_runner.close(WAIT_S)
         self._upload_runner.close(WAIT_S)
@@ -259,7 +260,6 @@ class Server:
     def _shards(self, store: DiskStore, runner: Runner) -> Shards | None:
         if not (addresses := self._settings.shards):
             return None
-        process_id = secrets.token_hex(8)
         store_id = StoreIdentity(self._settings.store, originals=store.originals).store_id
         deferred = DeferredSync(
             needs_standby=self._durability == "standby",
@@ -268,9 +268,9 @@ class Server:
         return Shards(
             addresses,
             self._run,
-            process_id,
-            self._security,
-            open_channel,
+            process_id=secrets.token_hex(8),
+            security=self._security,
+            opener=open_channel,
             store_id=store_id,
             deferred=None if self._durability == "disk" else deferred,
             snapshots=self._snapshots,
@@ -285,7 +285,6 @@ class Server:
                     "peers are given but no redis: leader election needs Redis; give --redis"
                 )
             return Membership(), None
-        timeout_s = min(2.0, self._run.lease_timeout_s / 2)
         files = RedisFiles(
             ca=settings.redis_ca,
             cert=settings.redis_cert,
@@ -293,14 +292,13 @@ class Server:
             password=settings.redis_password_file,
             sentinel_password=settings.redis_sentinel_password_file,
         )
-        client = RedisClient(
+        client = self._redis = RedisClient(
             settings.redis,
             self._run.run_id,
             files=files,
-            timeout_s=timeout_s,
+            timeout_s=min(2.0, self._run.lease_timeout_s / 2),
             min_replicas=settings.redis_min_replicas,
         )
-        self._redis = client
         return RedisMembership(client), RedisLease(client) if settings.peers else None
 
     def _election(self, lease_store: RedisLease, resources: Resources) -> Election:

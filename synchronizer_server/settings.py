@@ -254,12 +254,10 @@ class ServerSettings(SecuritySettings):
         )
 
     def __post_init__(self) -> None:
-        parse_address(self.address)
-        for address in (*self.peer_addresses, *([self.advertise] if self.advertise else [])):
-            parse_address(address)
-        for plain in (self.health_address, self.http_address):
-            if plain is not None:
-                parse_address(plain)
+        optional = (self.advertise or None, self.health_address, self.http_address)
+        for address in (self.address, *self.peer_addresses, *optional):
+            if address is not None:
+                parse_address(address)
         self._check_shards()
         self._check_security()
         check_limits(self)
@@ -285,20 +283,17 @@ class ServerSettings(SecuritySettings):
                 )
 
     def _check_security(self) -> None:
-        if self.known_tokens is not None and self.tls_cert is None:
+        has_tokens = self.known_tokens is not None
+        if has_tokens and self.tls_cert is None:
             raise conflict(
                 "known_tokens is given without tls_cert: tokens are accepted only over TLS"
             )
-        if (
-            self.known_tokens is not None
-            and (self.peers or self.shards)
-            and self.token_file is None
-        ):
+        if has_tokens and (self.peers or self.shards) and self.token_file is None:
             raise conflict(
                 "known_tokens and peers or shards are given without token_file: each synchronizer "
                 "needs a token to connect to them"
             )
-        if self.known_tokens is not None and self.authority is not None:
+        if has_tokens and self.authority is not None:
             raise conflict(
                 "known_tokens and authority are both given, but a port takes either tokens or "
                 "certificates; leave one of them out"

@@ -381,9 +381,8 @@ class Leadership:
         """Converts a view for the core. Returns None if the holder's claim is not signed."""
         if view.holder is not None and not self.on_claim(view.holder, view.address):
             return None
-        holder = None if view.holder is None else self._holder(view.holder)
         return LeaseReading(
-            holder=holder,
+            holder=None if view.holder is None else self._holder(view.holder),
             term=view.term,
             in_sync=view.in_sync,
             asked_at=asked_at,

@@ -196,9 +196,8 @@ class Pages:
         await response.write(GZIP_HEADER + pack(first) if is_packed else first)
         async for seen in self._all_frames():
             data = seen.packed if is_packed else seen.event
-            limit_s = max(SLOW_S, len(data) / SLOW_BYTES_PER_S)
             try:
-                async with asyncio.timeout(limit_s):
+                async with asyncio.timeout(max(SLOW_S, len(data) / SLOW_BYTES_PER_S)):
                     await response.write(data)
             except TimeoutError:
                 # Abort: a normal close would wait forever for the unsent data.

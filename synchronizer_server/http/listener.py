@@ -143,8 +143,7 @@ class StatusPage:
         if len(self._open) < MAX_CONNECTIONS:
             return True
         passing = (x for x, timer in self._open.items() if timer is not None and x.transport)
-        oldest = next(passing, None)
-        if oldest is not None:
+        if (oldest := next(passing, None)) is not None:
             self._cut_off(oldest)
         return oldest is not None
 
@@ -154,8 +153,7 @@ class StatusPage:
             self._open[request.protocol] = None
 
     def _forget(self, handler: web.RequestHandler) -> None:
-        timer = self._open.pop(handler, None)
-        if timer is not None:
+        if (timer := self._open.pop(handler, None)) is not None:
             timer.cancel()
 
     def _cut_off(self, handler: web.RequestHandler) -> None:

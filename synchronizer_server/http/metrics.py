@@ -328,11 +328,10 @@ def _put_warnings(sheet: Sheet, warnings: RunWarnings) -> None:
 
 def _put_snapshots(sheet: Sheet, engine: Engine, now: float) -> None:
     snapshots = engine.snapshots
-    core = engine.core
     sheet.put("diloco_snapshots_total", snapshots.num_complete, result="complete")
     sheet.put("diloco_snapshots_total", snapshots.num_failed, result="failed")
-    sheet.put("diloco_snapshot_pending", core.snapshots.pending is not None)
+    sheet.put("diloco_snapshot_pending", engine.core.snapshots.pending is not None)
     if snapshots.complete is not None:
-        rounds = max(core.state.committed - snapshots.complete.global_step, 0)
+        rounds = max(engine.core.state.committed - snapshots.complete.global_step, 0)
         sheet.put("diloco_snapshot_age_seconds", now - snapshots.complete_since)
         sheet.put("diloco_snapshot_age_rounds", rounds)

@@ -42,9 +42,7 @@ class RedisMembership(Membership):
         """See ``Membership.heartbeat``."""
         if not batch:
             return
-        args: list[str | int] = []
-        for learner_id, incarnation in batch.items():
-            args += [learner_id, incarnation.term, incarnation.number]
+        args = [arg for name, x in batch.items() for arg in (name, x.term, x.number)]
         await self._fenced(scripts.HEARTBEAT, term, args, f"heartbeats of {len(batch)} learners")
 
     async def expire(self, older_than_s: float, term: int) -> list[Member]:

@@ -22,8 +22,13 @@ from decoupled_diloco.rpc.channel import Address, parse_address
 from decoupled_diloco.tasks import cancel
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.membership.redis_address import RedisAddress, parse_redis_address
-from synchronizer_server.membership.redis_connections import Command, Connection, Connections
-from synchronizer_server.membership.redis_credentials import RedisFiles, watch_credentials
+from synchronizer_server.membership.redis_connections import (
+    Command,
+    Connection,
+    Connections,
+    RedisFiles,
+    watch_credentials,
+)
 
 logger = logging.getLogger(__name__)
 

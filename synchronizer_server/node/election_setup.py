@@ -2,7 +2,6 @@
 
 from collections.abc import Sequence
 
-from decoupled_diloco.rpc.claims import Claim
 from synchronizer_server.core.election import Candidate
 from synchronizer_server.election.leadership import Election, Leadership
 from synchronizer_server.election.peers import PeerClient
@@ -22,32 +21,25 @@ def new_election(
     runner: Runner,
 ) -> Election:
     """Connects a candidate to the lease store and its peers."""
-
-    def on_claim(claim: Claim, address: str) -> bool:
-        return leadership.on_claim(claim, address)
-
-    def known() -> Claim | None:
-        return leadership.known_claim()
-
-    client = PeerClient(
-        peers,
-        run_id=candidate.run_id,
-        key=candidate.key,
-        on_claim=on_claim,
-        security=resources.security,
-        known=known,
-        opener=resources.opener,
-    )
     leadership = Leadership(
         candidate,
         lease_store=lease_store,
         peers=peers,
-        ask_peers=client.ask,
+        ask_peers=lambda: client.ask(),  # noqa: PLW0108 - the two refer to each other
         clock=resources.clock,
         forced_term=identity.forced_term,
         persist_promotion=lambda term: resources.store_runner.submit(
             lambda: identity.set_forced_term(term)
         ),
         rng=resources.rng,
+    )
+    client: PeerClient = PeerClient(
+        peers,
+        run_id=candidate.run_id,
+        key=candidate.key,
+        on_claim=leadership.on_claim,
+        security=resources.security,
+        known=leadership.known_claim,
+        opener=resources.opener,
     )
     return Election(leadership, identity, runner)

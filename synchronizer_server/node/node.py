@@ -218,8 +218,7 @@ class Node:
         if election is not None and engine.store_lost.is_set():
             # Another synchronizer may have the lost rounds, and will then refill this store.
             election.leadership.core.replica.may_lead = False
-            why = "the store of this synchronizer lost the run"
-            await election.leadership.give_up(why)
+            await election.leadership.give_up("the store of this synchronizer lost the run")
 
     async def _hand_over_if_stalled(self, engine: Engine, election: Election) -> None:
         """Gives the term up once it makes no progress and a standby offers to lead."""

@@ -3,6 +3,7 @@
 import asyncio
 import logging
 import time
+from collections.abc import Callable
 from typing import Any, Final
 
 import grpc
@@ -111,8 +112,7 @@ class Ports:
         for server in self._servers:
             health_pb2_grpc.add_HealthServicer_to_server(self._health, server)
         self._security = security
-        self._next_check: asyncio.TimerHandle | None = None
-        self._next_count: asyncio.TimerHandle | None = None
+        self._timers: dict[Callable[[], object], asyncio.TimerHandle] = {}
         self._is_full = False
         self._starting = asyncio.Lock()
         self._has_started = False
@@ -124,8 +124,9 @@ class Ports:
                 return
             if not is_ready:
                 await self.set_health(serving=False)
-            self._check_certificates()
-            self._check_open_files()
+            # This warns of expiring certificates, even if no client connects or scrapes metrics.
+            self._repeat(self._security.look, CERTIFICATES_S)
+            self._repeat(self._check_open_files, OPEN_FILES_S)
             for server in self._servers:
                 await server.start()
             self._has_started = True
@@ -138,9 +139,8 @@ class Ports:
 
     async def stop(self) -> None:
         """Closes the ports, giving calls in flight `STOP_GRACE_S` to finish."""
-        for timer in (self._next_check, self._next_count):
-            if timer is not None:
-                timer.cancel()
+        for timer in self._timers.values():
+            timer.cancel()
         for server in self._servers:
             if not self._has_started:  # gRPC releases a port only if its server has run.
                 await server.start()
@@ -150,11 +150,10 @@ class Ports:
     def _require_owner(self, context: Context) -> None:
         require_own_caller(context, self._address)
 
-    def _check_certificates(self) -> None:
-        """Warns of expiring certificates, even if no client connects or scrapes metrics."""
-        self._security.look()
+    def _repeat(self, check: Callable[[], object], interval_s: float) -> None:
+        check()
         loop = asyncio.get_running_loop()
-        self._next_check = loop.call_later(CERTIFICATES_S, self._check_certificates)
+        self._timers[check] = loop.call_later(interval_s, self._repeat, check, interval_s)
 
     def _check_open_files(self) -> None:
         """Logs why connections are refused, because gRPC closes them without giving a reason."""
@@ -170,5 +169,3 @@ class Ports:
                 self._max_connections,
                 open_files.REMEDY,
             )
-        loop = asyncio.get_running_loop()
-        self._next_count = loop.call_later(OPEN_FILES_S, self._check_open_files)

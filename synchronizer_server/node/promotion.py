@@ -133,10 +133,9 @@ class PromotionHandler:
 
         The term can end before the role loop starts it. The role loop reports nothing in that case.
         """
-        over = asyncio.ensure_future(self._leadership.until(Role.FOLLOWING))
+        over: asyncio.Future[Any] = asyncio.ensure_future(self._leadership.until(Role.FOLLOWING))
         try:
-            waiting: list[asyncio.Future[Any]] = [begun, over]
-            await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait([begun, over], return_when=asyncio.FIRST_COMPLETED)
             # If the role loop did start the term, it reports why the term ended.
             await asyncio.wait([begun], timeout=_OUTCOME_TIMEOUT_S)
         finally:
@@ -147,9 +146,8 @@ class PromotionHandler:
         """Queries Redis and the peers, and raises if a forced promotion must be refused."""
         engine = self._engine
         has_cut = self._copy.position != NO_RECORD if engine is None else engine.core.state.seeded
-        why = await self._leadership.why_not_promoted(has_cut=has_cut)
-        if why is not None:
-            raise DilocoError(why[0], why[1])
+        if (why := await self._leadership.why_not_promoted(has_cut=has_cut)) is not None:
+            raise DilocoError(*why)
 
     def _cut(self, engine: Engine | None) -> pb.PromoteResponse:
         """Describes the cut to resume from: the engine's if given, else the standby's."""

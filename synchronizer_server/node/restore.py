@@ -17,7 +17,6 @@ step 3 and load the restored one; see `shards.resharding`.
 
 import asyncio
 import contextlib
-import dataclasses
 import logging
 import re
 import secrets
@@ -25,7 +24,7 @@ import shutil
 import time
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import NamedTuple
 
@@ -114,23 +113,19 @@ class RestoreResult:
 
     def describe(self) -> str:
         """Returns a summary for the user."""
-        rounds = (
-            "all newer rounds, which are damaged,"
-            if self.num_given_up is None
-            else (f"{self.num_given_up} newer rounds")
-        )
-        summary = (
-            f"restored snapshot {self.manifest.name} as term {self.term}: {rounds} are discarded"
-        )
+        count = self.num_given_up
+        lost = "all newer rounds, which are damaged," if count is None else f"{count} newer rounds"
+        restored = f"restored snapshot {self.manifest.name} as term {self.term}"
+        summary = f"{restored}: {lost} are discarded"
         if self.parent is not None:
             summary = (
                 f"branched from snapshot {self.manifest.name} of run {self.parent.run_id}, as term "
                 f"{self.term}"
             )
-        elif line_of(self.term) != self.manifest.name.line and self.num_given_up is None:
+        elif line_of(self.term) != self.manifest.name.line and count is None:
             summary = (
-                f"restored snapshot {self.manifest.name} as term {self.term}: the earlier "
-                "snapshots are never pruned, because the original run may still need them"
+                f"{restored}: the earlier snapshots are never pruned, because the original run may "
+                "still need them"
             )
         if self.was_discarded:
             summary += ". It holds rounds that an earlier restore had discarded"
@@ -233,8 +228,7 @@ def _plan(manifests: Sequence[Manifest], choice: str, highest_term: int) -> tupl
 
 
 def _newest_in(store: DiskStore, manifest: Manifest) -> _Newest:
-    cut = None
-    positions = None
+    cut = positions = None
     try:
         cut = store.check()
         positions = store.read_positions()
@@ -286,13 +280,11 @@ def _restore(
         shards = _skipped(shards, newest.shards)
         steps = {k: x - before.get(k, 0) for k, x in _steps_by_shard(first, shards).items()}
         unrecorded = tuple(k for k, x in steps.items() if x and k not in shards)
-        result = dataclasses.replace(result, skipped_steps=steps, unrecorded=unrecorded)
+        result = replace(result, skipped_steps=steps, unrecorded=unrecorded)
     if own is not None and count_unshared(own.record, cut):
         _rescue(store, own)
     first = with_term_end(first)
-    store.begin_term(
-        term, dataclasses.replace(first, term=term, fragment=None, contributions=(), dropped=())
-    )
+    store.begin_term(term, replace(first, term=term, fragment=None, contributions=(), dropped=()))
     if shards:
         store.keep_positions(Positions(term, shards))
     try:  # If the snapshot has no curves, the next leader truncates the store's instead.
@@ -454,7 +446,7 @@ def _add_newer_snapshots(result: RestoreResult, manifests: Sequence[Manifest]) -
     """Returns a result that also says what has become of the snapshots after the restored one."""
     line = line_of(result.term)
     newer = [m for m in manifests if m.name > result.manifest.name and m.name.line <= line]
-    return dataclasses.replace(
+    return replace(
         result,
         later=max((m.name for m in newer if not m.is_discarded(line)), default=None),
         discarded=tuple(m.name for m in newer if m.is_discarded(line)),
@@ -511,14 +503,13 @@ def _num_to_skip(skip_data: str, cut: RoundRecord, newest: RoundRecord | None) -
         raise invalid(
             f"--skip-data is {skip_data[:40]!r}; give a number of samples, or {DISCARDED}"
         )
-    is_leased = cut.has_leased
     if skip_data != DISCARDED:
         if count_sources(cut) > 1:
             raise conflict(
                 "a number for --skip-data does not fit a run with several named sources; give "
                 f"{DISCARDED}"
             )
-        if is_leased:
+        if cut.has_leased:
             return int(skip_data)
         raise conflict(
             "a number for --skip-data needs data_mode = leases, and this run has leased no data; "
@@ -526,12 +517,12 @@ def _num_to_skip(skip_data: str, cut: RoundRecord, newest: RoundRecord | None) -
         )
     if newest is None:
         remedy = "give --skip-data a number of samples"
-        takes_number = is_leased and count_sources(cut) == 1
+        takes_number = cut.has_leased and count_sources(cut) == 1
         raise conflict(
             "this store does not hold the discarded rounds, so their data is not known; "
             + (remedy if takes_number else "restore in one that does, or without --skip-data")
         )
-    if newest.has_leased and not is_leased:
+    if newest.has_leased and not cut.has_leased:
         raise conflict(
             "the snapshot precedes the run's first data lease; restore it without --skip-data"
         )
@@ -547,13 +538,13 @@ def _with_successions(cut: RoundRecord, newest: RoundRecord) -> RoundRecord:
         if x.has_left and x.learner_id in cut.shards and num_ids[cut.shards[x.learner_id]] > 1
     }
     drains = {x.learner_id: x for x in cut.drains} | replaced
-    return dataclasses.replace(cut, drains=tuple(drains.values()))
+    return replace(cut, drains=tuple(drains.values()))
 
 
 def _at_newest_data(cut: RoundRecord, newest: RoundRecord) -> RoundRecord:
     """Returns the cut with every learner's newest local step, including later learners."""
     later = {x.learner_id: x for x in newest.drains if x.learner_id not in cut.shards}
-    return dataclasses.replace(
+    return replace(
         cut,
         incarnations={**newest.incarnations, **cut.incarnations},
         shards={**newest.shards, **cut.shards},

@@ -11,7 +11,9 @@ import asyncio
 import contextlib
 import logging
 import math
-from collections.abc import Mapping
+import time
+from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Final
 
 import grpc
@@ -21,7 +23,7 @@ from decoupled_diloco.protocol import ours
 from decoupled_diloco.rpc.channel import ADMIN_DEADLINE_S, MAX_LISTING_MESSAGE_BYTES
 from decoupled_diloco.rpc.settings_proto import settings_from_proto
 from decoupled_diloco.rpc.wire import held_to, run_request
-from decoupled_diloco.settings import RunSettings
+from decoupled_diloco.settings import AUTOMATIC, RunSettings
 from decoupled_diloco.telemetry.logs import ChangeLogger
 from decoupled_diloco.v1 import admin_pb2 as pb
 from decoupled_diloco.v1.admin_pb2_grpc import AdminServiceStub
@@ -34,16 +36,21 @@ from synchronizer_server.core.health.verdict import (
     judge_store,
     write_limit_s,
 )
+from synchronizer_server.core.snapshot_series import SnapshotSchedule
 from synchronizer_server.election.leadership import Election
 from synchronizer_server.leader.dependencies import Resources
 from synchronizer_server.node.assembly import Loaded
 from synchronizer_server.node.handover import Offers
 from synchronizer_server.replication.follower import Follower
 from synchronizer_server.replication.fragments import ShardedStandbyFragments, StandbyFragments
+from synchronizer_server.runner import Runner
 from synchronizer_server.shards.group import shard_statuses
+from synchronizer_server.store.cut import Cut
+from synchronizer_server.store.snapshots import DiskSnapshots
 
 logger = logging.getLogger(__name__)
 
+SNAPSHOT_POLL_S: Final = 1.0
 _RETRIES_PER_TIMEOUT: Final = 8
 
 
@@ -112,8 +119,7 @@ class StandbyCopy:
             self._following = None  # its error refers to the records that were in flight
             self._resources.collect_garbage()
         claim = leadership.claim_of_begun(self._follower.highest_term)
-        following = asyncio.ensure_future(self._follower.follow(address, claim))
-        self._following = following
+        following = self._following = asyncio.ensure_future(self._follower.follow(address, claim))
         await asyncio.wait((following,))
         if not following.cancelled() and (error := following.exception()) is not None:
             if not isinstance(error, DilocoError) or error.reason is Reason.STORE_REMOVED:
@@ -291,3 +297,37 @@ class StandbyCopy:
         is_new = self._follower.record is None and leadership.waiting_seconds() < PATIENCE_S
         message = f"this synchronizer knows no leader: {core.why_waiting}"
         return Verdict(State.STARTING if is_new else State.STALLED, "no_leader", message)
+
+
+async def keep_standby_snapshots(
+    snapshots: DiskSnapshots, followed: Callable[[], Cut | None], run: RunSettings, runner: Runner
+) -> None:
+    """Takes snapshots as often as a leader does. Runs until it is cancelled.
+
+    The series lies in a standby's store, so that the leader's disk is not the only one, and holds
+    the hub's state alone. A folder or URL that the synchronizers share makes it needless.
+
+    Args:
+        snapshots: those of the standby's store.
+        followed: returns the store's newest cut; None unless it is in sync with a leader.
+        run: settings of the run.
+        runner: runs nothing that an acknowledgement waits for.
+    """
+    schedule = SnapshotSchedule(last := 0, time.monotonic())
+    while run.snapshot_every:
+        await asyncio.sleep(SNAPSHOT_POLL_S)
+        if (cut := followed()) is None:
+            continue
+        step = cut.record.global_step
+        if step < last:  # The run has gone back.
+            schedule.on_begun(last := step, time.monotonic())
+        is_due = step >= last + run.snapshot_every
+        if run.snapshot_every == AUTOMATIC:
+            is_due = schedule.is_due(step, len(cut.record.versions), time.monotonic())
+        if is_due:
+            schedule.on_begun(last := step, time.monotonic())
+            try:
+                await runner.submit(partial(snapshots.take_alone, cut, run.keep_snapshots))
+            except DilocoError as error:
+                logger.warning("this standby's snapshot has failed: %s", error.message)
+            schedule.on_ended(time.monotonic())

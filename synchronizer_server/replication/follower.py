@@ -76,6 +76,7 @@ from synchronizer_server.replication.messages import (
 )
 from synchronizer_server.replication.outbox import MAX_RECORDS
 from synchronizer_server.replication.staging import RecordStager, Transfer, WarmStates
+from synchronizer_server.rpc.limits import time_limit
 from synchronizer_server.runner import Runner
 from synchronizer_server.store.base import RunDescription
 from synchronizer_server.store.curves import CurveWriter
@@ -249,16 +250,14 @@ class Follower:
         self._stripes = DownloadStripes(STANDBY)
         clock = asyncio.get_running_loop().time
         called_at = clock()
-        try:
-            async with asyncio.timeout(FIRST_MESSAGE_TIMEOUT_S):
-                handshake, leader = self._challenged(await self._read(call))
-                challenged_at = clock()
-                if leader.newest < PROTOCOL_VERSION:
-                    await refuse_older_server(channel, "the leader")
-                await self._write(call, pb.ReplicateRequest(hello=self._hello(handshake, highest)))
-                first = await self._read(call)
-        except TimeoutError:
-            raise DilocoError(Reason.UNAVAILABLE, "the leader does not answer") from None
+        silence = "the leader does not answer"
+        async with time_limit(FIRST_MESSAGE_TIMEOUT_S, silence, Reason.UNAVAILABLE):
+            handshake, leader = self._challenged(await self._read(call))
+            challenged_at = clock()
+            if leader.newest < PROTOCOL_VERSION:
+                await refuse_older_server(channel, "the leader")
+            await self._write(call, pb.ReplicateRequest(hello=self._hello(handshake, highest)))
+            first = await self._read(call)
         # The first exchange includes connecting, and the second a description that may be long.
         round_trip_s = min(challenged_at - called_at, clock() - challenged_at)
         if first.WhichOneof("kind") != "run":
@@ -351,12 +350,9 @@ class Follower:
         if is_busy or not self.in_sync:
             return await self._read(call)
         limit_s = max(SILENCE_TIMEOUT_S, self.settings.lease_timeout_s)
-        try:
-            async with asyncio.timeout(limit_s):
-                return await self._read(call)
-        except TimeoutError:
-            why = f"the leader has sent nothing for {limit_s:g} s"
-            raise DilocoError(Reason.UNAVAILABLE, why) from None
+        silence = f"the leader has sent nothing for {limit_s:g} s"
+        async with time_limit(limit_s, silence, Reason.UNAVAILABLE):
+            return await self._read(call)
 
     async def _read(self, call: Call) -> pb.ReplicateResponse:
         response = await call.read()
@@ -478,8 +474,7 @@ class Follower:
             layout = layout_from(description, self.settings)
         except DilocoError as error:
             raise malformed(f"a description of the run: {error.message}") from error
-        kept = self.store.open_run(description)
-        if kept != description:
+        if (kept := self.store.open_run(description)) != description:
             raise DilocoError(
                 Reason.RUN_MISMATCH,
                 "the store of this standby describes another run; give it an empty directory",

@@ -374,11 +374,9 @@ class ReplicationLeader:
         if self._error is not None:
             raise self._error
         check_num_shards(len(self.shard_addresses), hello.num_shards)
-        before = self._outboxes.pop(standby_id, None)
-        if before is not None:
-            before.close(
-                DilocoError(Reason.FENCED, f"a later stream of standby {standby_id} is open")
-            )
+        if (before := self._outboxes.pop(standby_id, None)) is not None:
+            why = f"a later stream of standby {standby_id} is open"
+            before.close(DilocoError(Reason.FENCED, why))
             self.events.lost(standby_id)
         elif len(self._outboxes) >= MAX_STANDBYS:
             raise DilocoError(
@@ -458,9 +456,8 @@ class ReplicationLeader:
             if shipment is None:
                 await outbox.changed()
                 continue
-            async with contextlib.aclosing(
-                self._with_notices(outbox, shipper.messages(shipment))
-            ) as sent:
+            sent = self._with_notices(outbox, shipper.messages(shipment))
+            async with contextlib.aclosing(sent):
                 async for message in sent:
                     yield message
 

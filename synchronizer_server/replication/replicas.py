@@ -136,13 +136,12 @@ class Replicas:
         self.leader.send(persisted)
         global_step = persisted.record.global_step
         assert self._released is None, "rounds commit one after the other"
-        future: asyncio.Future[replication.Release] = asyncio.get_running_loop().create_future()
-        self._released = future
+        self._released = asyncio.get_running_loop().create_future()
         self._tell(self.core.on_persisted, global_step)
         try:
             with contextlib.suppress(DilocoError):  # Only a store that leaves must be recorded.
                 await self._keep_copies()
-            release = await future
+            release = await self._released
         finally:
             self._released = None
         while True:

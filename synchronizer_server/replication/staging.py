@@ -158,11 +158,10 @@ class RecordStager:
                 ) from error
             raise malformed(f"a record that cannot be read: {error.message}") from error
         self._check_record(message, record)
-        count = message.num_tensors
-        if count > MAX_ENTRIES * self._layout.num_fragments:
-            raise malformed(f"a record with {count} tensors")
+        if message.num_tensors > MAX_ENTRIES * self._layout.num_fragments:
+            raise malformed(f"a record with {message.num_tensors} tensors")
         self._record = record if self._departed is None else record.with_departed(self._departed)
-        self._num_due = count
+        self._num_due = message.num_tensors
         return self._complete()
 
     def _check_record(self, message: pb.ReplicateRecord, record: RoundRecord) -> None:

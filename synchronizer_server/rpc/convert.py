@@ -70,10 +70,8 @@ def snapshot_from(request: pb.JoinRequest) -> str:
     Raises:
         DilocoError: MALFORMED.
     """
-    if not request.snapshot:
-        return ""
     try:
-        return str(SnapshotName.parse(request.snapshot))
+        return str(SnapshotName.parse(request.snapshot)) if request.snapshot else ""
     except UsageError as error:
         raise malformed(error.message) from None
 
@@ -92,9 +90,8 @@ def leases_from(messages: Sequence[pb.DataLease]) -> tuple[DataLease, ...]:
         if not message.lease_id or message.start >= stop:
             raise malformed(f"data lease {message.lease_id} from {message.start} to {stop}")
         where = DataRange(check_count(message.epoch, "an epoch"), message.start, stop)
-        claims.append(
-            DataLease(lease_id=check_count(message.lease_id, "a data lease"), where=where)
-        )
+        lease_id = check_count(message.lease_id, "a data lease")
+        claims.append(DataLease(lease_id=lease_id, where=where))
     return tuple(claims)
 
 

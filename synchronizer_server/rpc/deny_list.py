@@ -2,13 +2,10 @@
 
 from collections.abc import Callable
 from pathlib import Path
-from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason, invalid
 from decoupled_diloco.security.files import WatchedFiles
 from decoupled_diloco.security.identity import Identity, Role, parse_typed_principal
-
-_COMMENT: Final = "#"
 
 
 class DenyList:
@@ -54,7 +51,7 @@ def deny_list_of(path: Path | None, cert: Path | None) -> Callable[[Identity], N
 def _read(content: bytes, path: Path) -> frozenset[tuple[Role, str]]:
     denied = set()
     for number, line in enumerate(content.decode(errors="replace").splitlines(), start=1):
-        principal = line.partition(_COMMENT)[0].strip()
+        principal = line.partition("#")[0].strip()
         if not principal:
             continue
         named = parse_typed_principal(principal)

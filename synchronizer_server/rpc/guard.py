@@ -272,8 +272,7 @@ class Guard(grpc.aio.ServerInterceptor):
         """Waits if the peer exceeds its message rate."""
         delay_s = call.throttle.delay_s(weight)
         if delay_s > 0.0:
-            per_s = self.limits.bounds.peer_message_rate
-            self.refusals.delayed(call.method, call.name, per_s)
+            self.refusals.delayed(call.method, call.name, self.limits.bounds.peer_message_rate)
             await asyncio.sleep(delay_s)
 
     async def _requests(

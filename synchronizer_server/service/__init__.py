@@ -1,1 +1,1 @@
-"""The gRPC services: one module per RPC, translation only."""
+"""The gRPC services: one module per service, translation only."""

@@ -68,11 +68,9 @@ class AuthorityService(rpc.AuthorityServiceServicer):
         self._authority = None if folder is None else open_authority(folder)
         own = self.security.material and self.security.material.certificate
         self._run_id = self.run_id or (own.scope.run if own else "")
-        self._path = (
-            self.settings.store / _REVOKED if self.run_id and self.security.is_tls else None
-        )
-        self._stored = _read_ids(self._path)
-        self._revoked = self._stored
+        is_stored = self.run_id and self.security.is_tls
+        self._path = self.settings.store / _REVOKED if is_stored else None
+        self._revoked = self._stored = _read_ids(self._path)
         self._writing = asyncio.Lock()
 
     def check(self, peer: Identity) -> None:
@@ -215,15 +213,11 @@ class AuthorityService(rpc.AuthorityServiceServicer):
 
 def _granted(peer: Identity, name: str) -> tuple[Role, str]:
     """Only a learners' code leaves the name to its holder. Raises ``IDENTITY_MISMATCH``."""
-    if peer.role is not Role.CODE:
-        role = peer.role
-        granted = peer.name
-    elif peer.scope.relay:
-        role = Role.RELAY
-        granted = peer.scope.relay
-    else:
-        role = Role.LEARNER
-        granted = name
+    role = peer.role
+    granted = peer.name
+    if role is Role.CODE:
+        role = Role.RELAY if peer.scope.relay else Role.LEARNER
+        granted = peer.scope.relay or name
     if granted != name:
         why = f"{peer} can get a certificate only for {role}/{granted}; {NEW_CODE}"
         raise DilocoError(Reason.IDENTITY_MISMATCH, why, identity=peer)

@@ -90,9 +90,8 @@ class ProbeService(rpc.ProbeServiceServicer):
             self._window_ends = now + WINDOW_S
         if num_bytes > min(PEER_BYTES - self._spent[peer], TOTAL_BYTES - self._spent.total()):
             why = f"probes have used their share of the link; try again in {WINDOW_S:g} s"
-            raise self.refusals.refused(
-                "Probe", DilocoError(Reason.OUT_OF_MEMORY_BUDGET, why), peer
-            )
+            error = DilocoError(Reason.OUT_OF_MEMORY_BUDGET, why)
+            raise self.refusals.refused("Probe", error, peer)
         self._spent[peer] += num_bytes
 
     def _pong(self, caller: str) -> pb.ProbeResponse:

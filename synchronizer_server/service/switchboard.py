@@ -13,9 +13,10 @@ import grpc.aio
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.claims import Claim
-from decoupled_diloco.v1 import admin_pb2, shard_pb2_grpc
 from decoupled_diloco.v1 import replication_pb2 as pb
 from decoupled_diloco.v1 import replication_pb2_grpc as rpc
+from decoupled_diloco.v1 import shard_pb2_grpc
+from decoupled_diloco.v1.admin_pb2 import GetStatusResponse, PromoteRequest, PromoteResponse
 from synchronizer_server.leader.engine import Engine
 from synchronizer_server.leader.joining import JoinHandler
 from synchronizer_server.leader.operators import IdempotentRequests
@@ -83,7 +84,7 @@ class Leading:
     joins: JoinHandler
     once: IdempotentRequests = field(default_factory=IdempotentRequests)
 
-    def status(self) -> admin_pb2.GetStatusResponse:
+    def status(self) -> GetStatusResponse:
         """Returns the leader's current status."""
         return status_message(self.engine)
 
@@ -106,11 +107,9 @@ class Switchboard:
     not_leading: Callable[[], DilocoError] = lambda: DilocoError(
         Reason.STARTING, "the synchronizer is starting; try again"
     )
-    follower_status: Callable[[], admin_pb2.GetStatusResponse] = admin_pb2.GetStatusResponse
+    follower_status: Callable[[], GetStatusResponse] = GetStatusResponse
     leading: Leading | None = None
-    promote: Callable[[admin_pb2.PromoteRequest], Awaitable[admin_pb2.PromoteResponse]] | None = (
-        None
-    )
+    promote: Callable[[PromoteRequest], Awaitable[PromoteResponse]] | None = None
     on_claim: Callable[[Claim], object] = lambda _: None
     on_waiting_learner: Callable[[str], None] = lambda _: None
     key: bytes = field(default=b"", repr=False)
@@ -134,7 +133,7 @@ class Switchboard:
             )
         return replicas.leader
 
-    def status(self) -> admin_pb2.GetStatusResponse:
+    def status(self) -> GetStatusResponse:
         """Returns the status of this process, as leader or as standby."""
         return self.follower_status() if self.leading is None else self.leading.status()
 

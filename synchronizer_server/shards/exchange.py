@@ -220,11 +220,10 @@ class MatrixExchange:
             self._changed.clear()
             await self._changed.wait()
         payload = bytes_of(self._offers.pop(key, np.empty(0, np.float32)))
-        hash_payload = partial(payload_digest, payload)
         if wanted.is_probe:  # If it waited for a busy worker, the caller would give this shard up.
-            digest = hash_payload()
+            digest = payload_digest(payload)
         else:
-            digest = await self.workers.reads.submit(hash_payload)
+            digest = await self.workers.reads.submit(partial(payload_digest, payload))
         yield pb.ReadResponse(file=pb.RangeFile(num_bytes=len(payload), digest=digest))
         for message in raw_messages(pb.ReadResponse, payload):
             yield message

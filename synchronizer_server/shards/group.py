@@ -6,10 +6,9 @@ shards drop what is not durable and start again from the synchronizer's newest r
 
 import asyncio
 import copy
-import dataclasses
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import aclosing, asynccontextmanager
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -174,11 +173,10 @@ class Shards:
             info = result.result().info
             if info.has_rounds and info.store_id not in ("", self.store_id):
                 group.foreign.append(view)
-            if not result.result().reason:
-                continue
-            assert view.error is not None, "its stream has ended"
-            examiner = Examiner(parse_address(view.address), self.security)
-            raise view.blame(await examiner.explain(view.error))
+            if result.result().reason:
+                assert view.error is not None, "its stream has ended"
+                examiner = Examiner(parse_address(view.address), self.security)
+                raise view.blame(await examiner.explain(view.error))
         await asyncio.gather(*(link.check_release() for link in group.links))
         group.begin()
 
@@ -270,9 +268,7 @@ class Group:
         self._layout = layout
         ranges = (x for p in range(layout.num_fragments) for x in self.ranges(p))
         self.lateness.largest_range = max(x.num_elements for x in ranges)
-        runs = describe_run(
-            description["layout"], {**dataclasses.asdict(settings), "trainer_json": ""}
-        )
+        runs = describe_run(description["layout"], {**asdict(settings), "trainer_json": ""})
         runs[-1].term = term
         runs[-1].defers_sync = self.deferred is not None
         for shard, link in enumerate(self.links):
@@ -460,9 +456,8 @@ class Group:
         wanted = {p: version for p, version in enumerate(versions) if known.get(p) != version}
         by_shard: dict[int, dict[int, Version]] = {}
         for fragment, version in wanted.items():
-            self._loaded.pop(fragment, None)
-            self._recorded.pop(fragment, None)
-            self._committed.pop(fragment, None)
+            for table in (self._loaded, self._recorded, self._committed):
+                table.pop(fragment, None)
             for part in self.ranges(fragment):
                 by_shard.setdefault(part.shard, {})[fragment] = version
         asked = {}

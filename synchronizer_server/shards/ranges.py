@@ -149,12 +149,11 @@ class Ranges:
         target = self._current(fragment)
         state = self.state(fragment)
         pin = Position.of(pinned[fragment]) if fragment in pinned else None
-        log = self._log
 
         def commit() -> None:
             if is_durable:
-                log.prune(target, self.num_retained, log_limit, pin)
-            log.checkpoint_if_due(log.hold(target), state, self.layout.num_fragments)
+                self._log.prune(target, self.num_retained, log_limit, pin)
+            self._log.checkpoint_if_due(self._log.hold(target), state, self.layout.num_fragments)
 
         await self.workers.store.submit(commit)
 

@@ -222,11 +222,10 @@ class Resharding:
 
     async def _distribute(self, group: Group) -> None:
         cut = self.store.cut()
-        runner = self.runner
         await self._begin_move(group)
         for fragment, version in enumerate(cut.record.versions):
-            state = await runner.submit(partial(cut.state, fragment))
-            await group.write_state(fragment, version, state, runner)
+            state = await self.runner.submit(partial(cut.state, fragment))
+            await group.write_state(fragment, version, state, self.runner)
             del state
         await self._end_move(group)
 

@@ -92,10 +92,6 @@ class TimedRunner(Runner):
         future.add_done_callback(lambda _: self.clock.tick(-1))
         return future
 
-    def close(self) -> None:
-        """See `Runner`."""
-        self.runner.close()
-
 
 def not_connected() -> DilocoError:
     """Returns the error for a call that needs the synchronizer's commands."""
@@ -330,11 +326,9 @@ class Session(Obeying):
             if self._silent_s > self._hello.timeout_seconds:
                 continue
             staged = {} if self.rounds is None else self.rounds.inbox.staged_bytes()
-            self._outbox.put_nowait(
-                pb.ControlResponse(
-                    info=self._shard.info(), staged_bytes=staged, message=self._shard.damage
-                )
-            )
+            info = self._shard.info()
+            beat = pb.ControlResponse(info=info, staged_bytes=staged, message=self._shard.damage)
+            self._outbox.put_nowait(beat)
 
     def _obey(self, request: pb.ControlRequest) -> None:
         rounds = self.rounds
@@ -458,9 +452,8 @@ class Session(Obeying):
         if error.reason is not Reason.STORE_LOST or self._share in shares:
             return error
         found = " and ".join(map(str, sorted(shares)))
-        return DilocoError(
-            error.reason, f"its store holds {found}" if found else "its store is empty"
-        )
+        why = f"its store holds {found}" if found else "its store is empty"
+        return DilocoError(error.reason, why)
 
     async def _check(self, ranges: Ranges, order: types_pb2.FragmentVersion) -> None:
         rebuild = partial(ranges.state_at, order.fragment, version_from(order.version))

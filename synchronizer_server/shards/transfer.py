@@ -3,7 +3,6 @@
 import asyncio
 import io
 from collections.abc import AsyncGenerator, AsyncIterable, Awaitable, Callable, Iterator, Sequence
-from contextlib import contextmanager
 from typing import Any, Final, NamedTuple
 
 import grpc.aio
@@ -107,28 +106,8 @@ async def receive_files[Message: (pb.ReadResponse, pb.WriteRequest)](
 
 async def response_of[T](call: Awaitable[T]) -> T:
     """Returns the response of a call. Raises DilocoError."""
-    with _as_errors():
+    try:
         return await call
-
-
-async def responses_of[T](call: grpc.aio.UnaryStreamCall[Any, T]) -> AsyncGenerator[T]:
-    """Yields the responses of a call, and cancels it when closed. Raises DilocoError."""
-    try:
-        responses = aiter(call)
-        while True:
-            with _as_errors():
-                response = await anext(responses, None)
-            if response is None:
-                return
-            yield response
-    finally:
-        call.cancel()
-
-
-@contextmanager
-def _as_errors() -> Iterator[None]:
-    try:
-        yield
     except grpc.aio.AioRpcError as error:
         raise error_from_rpc(error) from None
     except asyncio.CancelledError:
@@ -136,3 +115,13 @@ def _as_errors() -> Iterator[None]:
         if (task := asyncio.current_task()) is not None and task.cancelling():
             raise
         raise DilocoError(Reason.UNAVAILABLE, "the connection to the shard was closed") from None
+
+
+async def responses_of[T](call: grpc.aio.UnaryStreamCall[Any, T]) -> AsyncGenerator[T]:
+    """Yields the responses of a call, and cancels it when closed. Raises DilocoError."""
+    try:
+        responses = aiter(call)
+        while (response := await response_of(anext(responses, None))) is not None:
+            yield response
+    finally:
+        call.cancel()

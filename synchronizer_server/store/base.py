@@ -155,9 +155,8 @@ def check_install(
     if tip is not None:
         _check_same_run(record, tip)
         if record.term == tip.term and record.global_step <= tip.global_step:
-            if record.global_step == tip.global_step and record_to_json(record) != record_to_json(
-                tip
-            ):
+            is_same_step = record.global_step == tip.global_step
+            if is_same_step and record_to_json(record) != record_to_json(tip):
                 raise _unfit(record, "the store holds another record of the same term and t")
             return None
         held = dict(enumerate(tip.versions))

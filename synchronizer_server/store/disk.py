@@ -242,8 +242,7 @@ class DiskStore:
         if kept is None or not steps or is_seeded_again(kept, description, max(steps)):
             if not steps:
                 self._discard_buffers()  # of a model that was never seeded
-            path = self._paths.run
-            write_durably(path, encode_run(self._run_id, description))
+            write_durably(self._paths.run, encode_run(self._run_id, description))
             kept = self._read_run()
             assert kept is not None, "it was written this instant"
         return kept

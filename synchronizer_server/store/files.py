@@ -144,10 +144,8 @@ def sync_path(path: Location) -> None:
 
 def sync_all(paths: set[Path]) -> None:
     """Fsyncs files, then their directories."""
-    for path in sorted(paths):
+    for path in sorted(paths) + sorted({file.parent for file in paths}):
         sync_path(path)
-    for directory in sorted({path.parent for path in paths}):
-        sync_path(directory)
 
 
 def make_directory(path: Path) -> None:
@@ -189,12 +187,10 @@ class WriterLock:
             DilocoError: ``STORE_REMOVED``; ``STORAGE_FAILED`` where that cannot be told.
         """
         path = self._path
-        with self._checking, storage_errors(path):
-            try:
-                if self._lock.is_held() and all(map(self._volume.exists, others)):
-                    return
-            except FileNotFoundError, FileExistsError, NotADirectoryError:
-                pass
+        gone = FileNotFoundError, FileExistsError, NotADirectoryError
+        with self._checking, storage_errors(path), contextlib.suppress(*gone):
+            if self._lock.is_held() and all(map(self._volume.exists, others)):
+                return
         raise DilocoError(
             Reason.STORE_REMOVED,
             f"{path.parent} was removed or replaced while it was in use; put it back, or restart "

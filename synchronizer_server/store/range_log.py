@@ -12,7 +12,6 @@ A version of a range goes through these steps:
 Readers run beside all this. They `hold` the files that they are about to read.
 """
 
-import contextlib
 import logging
 import threading
 import weakref
@@ -147,7 +146,7 @@ class LogWriter:
                 return Draft(self._folder / file.name, entry.header_bytes(), entry.step.gradient)
 
         if file not in self._drafts:
-            with contextlib.suppress(RuntimeError):  # The writer has been closed.
+            with suppress(RuntimeError):  # The writer has been closed.
                 self._drafts[file] = self._threads.submit(write)
 
     def _finish(self, path: Path, parts: Sequence[Payload], drafting: Future[Draft]) -> None:
@@ -169,7 +168,7 @@ class LogWriter:
         """Removes the drafts up to a position, which no later commit can use."""
         for file in list(self._drafts):
             if file.position <= position:
-                with contextlib.suppress(DilocoError):  # A failed draft has removed itself.
+                with suppress(DilocoError):  # A failed draft has removed itself.
                     self._drafts.pop(file).result().discard()
 
     def close(self) -> None:
@@ -178,7 +177,7 @@ class LogWriter:
 
     # -- priority ---------------------------------------------------------------------------------
 
-    @contextlib.contextmanager
+    @contextmanager
     def urgently(self) -> Iterator[None]:
         """Pauses background checkpoints during the block."""
         with self._calm:

@@ -295,10 +295,8 @@ class DiskSnapshots:
 
     def unfinished_rescues(self) -> list[Envelope]:
         """Returns the records of the rescues that still lack their shards' files."""
-        names = (
-            name for name in snapshot_names(self._paths.snapshots) if not self._is_complete(name)
-        )
-        folders = (self.directory(name) for name in names if self._is_rescue(name))
+        rescues = filter(self._is_rescue, snapshot_names(self._paths.snapshots))
+        folders = (self.directory(name) for name in rescues if not self._is_complete(name))
         return [record_in(folder) for folder in folders if locations.exists(_record_path(folder))]
 
     def _is_rescue(self, name: SnapshotName) -> bool:

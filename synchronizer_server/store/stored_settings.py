@@ -181,10 +181,8 @@ def _decode(data: bytes, path: Path) -> dict[str, Any]:
 def newest_record(paths: StorePaths) -> RoundRecord | None:
     """Returns the newest readable record. Damage is reported when the store is loaded."""
     for _, _, path in reversed(paths.records()):
-        try:
+        with contextlib.suppress(DilocoError, OSError):
             return decode_record(read_if_exists(path) or b"", paths).record
-        except DilocoError, OSError:
-            continue
     return None
 
 

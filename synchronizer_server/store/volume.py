@@ -157,10 +157,8 @@ def _write_all(descriptor: int, data: memoryview, pause: Pause | None) -> None:
         try:
             data = data[os.write(descriptor, data[:_SLICE_BYTES] if pause else data) :]
         except OSError as error:
-            if (
-                error.errno != errno.EINVAL
-                or not fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_DIRECT
-            ):
+            is_invalid = error.errno == errno.EINVAL
+            if not (is_invalid and fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_DIRECT):
                 raise
             fcntl.fcntl(descriptor, fcntl.F_SETFL, 0)  # this device needs another alignment
         if pause:

@@ -53,7 +53,8 @@ class Tape:
                 if record.HasField("term"):
                     if record.term == term:
                         continue
-                    _check_follows(term, record.term, path)
+                    if term is not None:
+                        _check_follows(term, record.term, path)
                     term = record.term
                     step = 0
                 elif number == 0:
@@ -129,9 +130,7 @@ def settings_in(term: TapeTerm) -> RunSettings:
         ) from error
 
 
-def _check_follows(before: TapeTerm | None, term: TapeTerm, path: Path) -> None:
-    if before is None:
-        return
+def _check_follows(before: TapeTerm, term: TapeTerm, path: Path) -> None:
     ours = settings_in(before).run_id
     theirs = settings_in(term).run_id
     if ours != theirs or term.term <= before.term:

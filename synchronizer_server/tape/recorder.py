@@ -1,10 +1,9 @@
 """Converts the core's decisions into tape records, without files, clocks or tensors."""
 
-import dataclasses
 import json
 from collections import defaultdict
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from typing import Any, Final
 
 from decoupled_diloco.rpc.wire import version_to
@@ -27,7 +26,7 @@ _MAX_DETAIL: Final = 200
 
 def settings_json(settings: RunSettings) -> str:
     """Returns the settings as the header of a term holds them."""
-    return json.dumps(dataclasses.asdict(settings))
+    return json.dumps(asdict(settings))
 
 
 def term_record(state: CoreState) -> TapeRecord:

@@ -123,12 +123,11 @@ class TapeWriter:
 
     def close(self) -> None:
         """Closes the file; a later write begins another."""
-        file = self._file
+        if self._file is not None:
+            with contextlib.suppress(OSError):
+                os.close(self._file)
         self._file = None
         self._was_synced = False
-        if file is not None:
-            with contextlib.suppress(OSError):
-                os.close(file)
 
     def _give_up_file(self) -> None:
         """Switches to a new file, because a descriptor can stay bad after its volume returns."""
@@ -182,7 +181,7 @@ class TapeWriter:
         file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_APPEND, 0o644)
         self._framer = Framer()
         self._size = 0
-        self._number = self._number + 1
+        self._number += 1
         self._rest = PREAMBLE + self._framer.frame(self._header)
         return file
 
@@ -253,10 +252,9 @@ class TapeSession:
     def __init__(
         self, options: TapeOptions, state: CoreState, restored: Restored | None, runner: Runner
     ) -> None:
-        record = term_record(state)
-        record.term.platform.CopyFrom(options.platform)
-        record.term.unix_time = time.time()
-        self._header = record
+        self._header = term_record(state)
+        self._header.term.platform.CopyFrom(options.platform)
+        self._header.term.unix_time = time.time()
         self._options = options
         self._writer: TapeWriter | None = None
         self._spool = Spool(f"the tape in {options.folder}")
@@ -283,10 +281,8 @@ class TapeSession:
         try:
             if self.is_full:
                 self._input(event, effects)
-            for effect in effects:
-                if type(effect) not in _PASSING:
-                    self._recorder.observe(event, effects)
-                    break
+            if not _PASSING.issuperset(map(type, effects)):
+                self._recorder.observe(event, effects)
         except Exception:
             logger.exception("recording failed; this term's tape ends here, and training continues")
             self._is_over = True
@@ -353,9 +349,7 @@ class TapeSession:
                 del entries[: known[1] - first]
                 trace.first = known[1]
         if self._traces.admits(learner_id, trace.ByteSize() + len(learner_id)):
-            record = self._recorder.frame.records.add()
-            record.at = self._state.now
-            stretch = record.trace
+            stretch = self._recorder.frame.records.add(at=self._state.now).trace
             stretch.learner_id = learner_id
             stretch.trace.CopyFrom(trace)
             self._known[learner_id] = now
@@ -382,11 +376,9 @@ class TapeSession:
         return any(results)
 
     def _new_writer(self) -> TapeWriter:
-        state = self._state
-        options = self._options
-        self._header.term.settings_json = settings_json(state.settings.resolved())
+        self._header.term.settings_json = settings_json(self._state.settings.resolved())
         header = TapeFrame(records=[self._header]).SerializeToString()
-        return TapeWriter(options.folder, state.term, header, options.max_bytes)
+        return TapeWriter(self._options.folder, self._state.term, header, self._options.max_bytes)
 
     async def run(self, send: Send) -> None:
         """Syncs periodically until cancelled."""

@@ -13,7 +13,7 @@ from benchmarks.harness.polling import wait_for
 from decoupled_diloco.errors import DilocoError
 from diloco_fleet.local.plan import free_ports
 from synchronizer_server.membership.redis_client import RedisClient
-from synchronizer_server.membership.redis_credentials import RedisFiles
+from synchronizer_server.membership.redis_connections import RedisFiles
 from synchronizer_server.membership.redis_lease import RedisLease
 from tests.support.deploy.chart import render
 from tests.support.deploy.manifests import ROOT, environment, find

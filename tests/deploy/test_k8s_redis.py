@@ -13,7 +13,7 @@ import pytest
 
 from diloco_fleet.chaos.kubernetes.pods import _redis_options
 from synchronizer_server.membership.redis_client import RedisClient
-from synchronizer_server.membership.redis_credentials import RedisFiles
+from synchronizer_server.membership.redis_connections import RedisFiles
 from synchronizer_server.membership.redis_lease import RedisLease
 from tests.support.deploy.chart import render
 from tests.support.deploy.chart_values import CERT_MANAGER

@@ -15,7 +15,7 @@ from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.membership.redis import RedisMembership
 from synchronizer_server.membership.redis_client import RedisClient
-from synchronizer_server.membership.redis_credentials import RedisFiles
+from synchronizer_server.membership.redis_connections import RedisFiles
 from synchronizer_server.membership.redis_lease import RedisLease
 from tests.support.synchronizer.lease_stores import (
     LONG_S,

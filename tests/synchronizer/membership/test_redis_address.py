@@ -9,7 +9,7 @@ import pytest
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from synchronizer_server.membership.redis_address import parse_redis_address
 from synchronizer_server.membership.redis_client import RedisClient
-from synchronizer_server.membership.redis_credentials import RedisFiles
+from synchronizer_server.membership.redis_connections import RedisFiles
 from synchronizer_server.settings import ServerSettings
 from tests.support.messages import raises
 from tests.support.synchronizer.lease_stores import process_at

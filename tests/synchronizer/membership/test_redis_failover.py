@@ -9,7 +9,7 @@ import pytest
 from benchmarks.harness.polling import until, wait_for
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.security.identity import Role
-from synchronizer_server.membership.redis_credentials import RedisFiles
+from synchronizer_server.membership.redis_connections import RedisFiles
 from tests.support.messages import numbers, raises
 from tests.support.synchronizer.lease_stores import CALLS, LEASE_CALLS, process_at, prolong, take
 from tests.support.synchronizer.redis_layouts import (

@@ -21,7 +21,7 @@ from diloco_fleet.local.restore import list_snapshots
 from learner_client import load_published
 from synchronizer_server.cli import cli
 from synchronizer_server.core.election import TERM_GAP
-from synchronizer_server.node import restore, standby_snapshots
+from synchronizer_server.node import restore, standby
 from synchronizer_server.node.branch import branch_stores, parent_snapshot
 from synchronizer_server.runner import ThreadRunner
 from synchronizer_server.store.base import Manifest
@@ -215,10 +215,10 @@ def test_among_peers_only_the_store_with_the_snapshot_is_restored(tmp_path, monk
 async def test_a_standby_keeps_a_series_of_its_own(tmp_path, monkeypatch):
     stored = StoredRun(tmp_path, tied_model())
     snapshots = stored.store.snapshots
-    monkeypatch.setattr(standby_snapshots, "POLL_S", 0.001)
+    monkeypatch.setattr(standby, "SNAPSHOT_POLL_S", 0.001)
     run = RunSettings(snapshot_every=3, keep_snapshots=2)
     runner = ThreadRunner("snapshots")
-    series = standby_snapshots.keep_standby_snapshots(snapshots, stored.store.cut, run, runner)
+    series = standby.keep_standby_snapshots(snapshots, stored.store.cut, run, runner)
     task = asyncio.ensure_future(series)
     for steps in ([3], [3, 6], [6, 9]):
         stored.advance(3)
