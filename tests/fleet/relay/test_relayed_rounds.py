@@ -108,7 +108,9 @@ async def test_a_relay_keeps_nothing_of_an_earlier_run(tmp_path, num_shards):
         await fleet.rounds(NUM_FRAGMENTS)
         (link,) = fleet.site.relays.values()
         report = link.info
-        await until(lambda: link.info is not report and link.num_fetched > 0.5 * NUM_PARAMETERS)
+        await until(
+            lambda: link.info is not report and link.info.bytes_copied > 0.5 * NUM_PARAMETERS
+        )
         assert fleet.site.bytes_down < 0.6 * NUM_PARAMETERS
 
 
@@ -119,8 +121,8 @@ async def test_a_relay_that_comes_late_fetches_only_updates(tmp_path):
         await fleet.relayed()
         await fleet.rounds(NUM_FRAGMENTS)
         (link,) = fleet.site.relays.values()
-        await until(lambda: link.num_fetched > 0.3 * NUM_PARAMETERS)
-        assert link.num_fetched < 0.6 * NUM_PARAMETERS
+        await until(lambda: link.info.bytes_copied > 0.3 * NUM_PARAMETERS)
+        assert link.info.bytes_copied < 0.6 * NUM_PARAMETERS
         assert fleet.site.num_sums == NUM_FRAGMENTS
 
 
