@@ -37,6 +37,7 @@ from benchmarks.harness.synchronizer import Synchronizer, Values
 from benchmarks.load.processes import stub_processes
 from benchmarks.load.stubs import Plan, Tally
 from decoupled_diloco.errors import EXIT_TERMINATED, Reason
+from decoupled_diloco.recipes import CLASSIC
 from decoupled_diloco.settings import RunSettings
 
 HERE = Path(__file__).parent
@@ -284,7 +285,7 @@ def main(  # noqa: PLR0917 - click gives them by name
     figures = measured.figures()
     show(measured, figures)
     if not wrong:
-        wrong = problems(measured, figures, RunSettings(run_id="load").sync_interval)
+        wrong = problems(measured, figures, RunSettings.from_recipe(CLASSIC).sync_interval)
     if write:
         content = {
             "about": about,

@@ -1,6 +1,5 @@
 """A `Learner` of this project."""
 
-from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
@@ -33,9 +32,7 @@ def join(job: Job, replica: Replica) -> Member:
     )
     # The inner step is in C, so there is no optimizer. These lines supply what a script's optimizer
     # and its ``tokens_per_step`` would tell the learner.
-    session = learner._root
-    tokens_per_step = job.row.batch(job.learner) * MODEL.sequence_length
-    session._identity = replace(session._identity, tokens_per_step=tokens_per_step)
+    learner._root._tokens_per_step = job.row.batch(job.learner) * MODEL.sequence_length
     learner._probe.uses_muon = job.row.inner_optimizer == "muon"
     job.finish_start_up()
     learner.__enter__()
