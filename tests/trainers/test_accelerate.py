@@ -49,6 +49,8 @@ def test_a_process_and_a_killed_island_share_the_data_and_end_with_one_model(tmp
     # A killed rank has drawn the batches of up to two steps that it has not reported.
     paths = sorted(tmp_path.glob("*.batches"), key=lambda path: path.stat().st_mtime)
     logs = [list(map(json.loads, path.read_text().splitlines()[:-4])) for path in paths]
+    # Every rank also reads the same few single samples, by which it names the data.
+    logs = [[batch for batch in log if len(batch) == BATCH] for log in logs]
     assert len(logs) == 5
     killed = [index for log in logs[:2] for batch in log for index in batch]
     others = [index for log in logs[2:] for batch in log for index in batch]
