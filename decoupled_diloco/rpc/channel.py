@@ -504,12 +504,14 @@ def _transport_error(reason: Reason, text: str, status: str) -> DilocoError:
     """Explains a failure that comes from gRPC's transport or from a proxy, if it is a known one."""
     if found := _HTTP_STATUS.search(text):
         why = _BY_HTTP_STATUS.get(found[1], "its log gives the reason")
-        cause, text = "proxy", f"a proxy answered with HTTP status {found[1]}: {why}; {_GUIDE}"
+        cause = "proxy"
+        text = f"a proxy answered with HTTP status {found[1]}: {why}; {_GUIDE}"
         reason = Reason.OVERSIZED if found[1] == "413" else reason
     elif found := _TUNNEL_STATUS.search(text):
         why = _BY_TUNNEL_STATUS.get(found[1], "check that it reaches the synchronizer")
         refused = f"this site's HTTP proxy refused the tunnel with status {found[1]}"
-        cause, text = NO_TUNNEL, f"{refused}: {why}; {_GUIDE}"
+        cause = NO_TUNNEL
+        text = f"{refused}: {why}; {_GUIDE}"
     elif sign := next((sign for sign in _BY_SIGN if re.search(sign, text)), None):
         cause, text = _BY_SIGN[sign]
         reason = Reason.UNAVAILABLE if cause == DEAD_CONNECTION else reason

@@ -199,7 +199,8 @@ class Security:
         )
 
     def _configure(self, material: Material, by_token: bool) -> grpc.ServerCertificateConfiguration:
-        pair, certificate = material.pair, material.certificate
+        pair = material.pair
+        certificate = material.certificate
         if pair is None or certificate is None or not (material.authorities or by_token):
             raise conflict(
                 "a port with TLS needs tls_cert and tls_key, and tls_ca to check the certificates "

@@ -118,7 +118,8 @@ class Connections:
 
     async def stop_probing(self) -> None:
         """Stops the attempts to connect the other ranks."""
-        probing, self._probing = self._probing, None
+        probing = self._probing
+        self._probing = None
         if probing is not None:
             await cancel(probing)
 

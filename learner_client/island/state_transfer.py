@@ -167,7 +167,8 @@ class _OutgoingLanes(LaneSender):
 
     async def _send_windows(self, windows: list[range]) -> None:
         # The ranks drop their windows once these are sent.
-        loaded, self._loaded = self._loaded, Handle()
+        loaded = self._loaded
+        self._loaded = Handle()
         connections = self._jobs.connections
         await connections.on_all(connections.send_window, self.lanes, _by_rank(windows), loaded)
 

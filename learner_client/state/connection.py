@@ -133,7 +133,8 @@ class SharedConnection:
                 self._offline_since = time.monotonic()
             if is_change := self.online or self.reason != error.reason:
                 self.online = False
-                self.reason, self.detail = str(error.reason), error.message
+                self.reason = str(error.reason)
+                self.detail = error.message
         if is_change:
             # The reserve may run out before the learner notices that the leader is gone.
             self._log_data_wait(level)
@@ -150,7 +151,8 @@ class SharedConnection:
     def record_wait(self, reason: str, detail: str) -> None:
         """Records what the learner is waiting for, and logs it once."""
         with self._changing():
-            self.reason, self.detail = reason, detail
+            self.reason = reason
+            self.detail = detail
 
     def on_quarantine(self, reason: str, seconds: float) -> None:
         """Records a quarantine. An empty ``reason`` ends it, but clears no other wait."""
@@ -205,7 +207,9 @@ class SharedConnection:
 
     def _apply(self, event: Event, reason: str = "", detail: str = "") -> None:
         if (target := TRANSITIONS.get((self.state, event))) is not None:
-            self.state, self.reason, self.detail = target, reason, detail
+            self.state = target
+            self.reason = reason
+            self.detail = detail
 
     def _come_online(self) -> None:
         self._start_up.end()

@@ -93,7 +93,9 @@ class ShardedBatches:
         return generator.permutation(self.num_windows)
 
     def _describe_shortage(self, num_all: int) -> str:
-        num_shards, size, length = self.num_shards, self.batch_size, self.sequence_length
+        num_shards = self.num_shards
+        size = self.batch_size
+        length = self.sequence_length
         if self.corpus.info.images:
             return (
                 f"{num_all} training images do not give each of {num_shards} learners a batch of "

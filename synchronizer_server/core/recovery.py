@@ -106,7 +106,8 @@ class RecoveryTracker:
         self._next_donors = {k: x for k, x in self._next_donors.items() if now < x[1]}
         state = self._state
         for recovery in list(self._recoveries.values()):
-            learner_id, incarnation = recovery.request.learner_id, recovery.request.incarnation
+            learner_id = recovery.request.learner_id
+            incarnation = recovery.request.incarnation
             if why := state.roster.why_not_current(learner_id, incarnation, state.term):
                 self._end(recovery, *why)
             elif recovery.donor is not None and recovery.is_blocked and now >= recovery.due_at:

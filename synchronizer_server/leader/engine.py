@@ -269,7 +269,9 @@ class Engine(LeaderTerm):
         return stream
 
     def _send_pull(self, effect: fx.SendPull) -> None:
-        name, step, fragment = effect.learner_id, effect.global_step, effect.fragment
+        name = effect.learner_id
+        step = effect.global_step
+        fragment = effect.fragment
         pull = pb.Pull(term=self.state.term, global_step=step, fragment=fragment)
         pull.report_preparing_after_seconds = self.settings.push_floor_s / 4
         self.fragments.on_pull(step)

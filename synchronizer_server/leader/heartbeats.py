@@ -68,7 +68,9 @@ async def remove_learner(engine: Engine, learner: Learner, reason: str) -> None:
     The next round records a drain too, but a fleet that lacks learners may commit none.
     """
     membership = engine.membership
-    name, incarnation, term = learner.learner_id, learner.incarnation, engine.state.term
+    name = learner.learner_id
+    incarnation = learner.incarnation
+    term = engine.state.term
     engine.handle(ev.LearnerLeft(learner_id=name, incarnation=incarnation, reason=reason))
     try:
         await membership.remove(name, incarnation, term)

@@ -221,7 +221,8 @@ def _expand_url(source: str) -> _Entries:
     if glob.has_magic(path.partition("?")[0] if is_http(path) else path):
         entries = filesystem.glob(path, detail=True)
     elif path.endswith("/") if is_http(path) else filesystem.isdir(path):
-        folder, listed = path, filesystem.find(path, detail=True)
+        folder = path
+        listed = filesystem.find(path, detail=True)
         entries = {x: listed[x] for x in listed if "/." not in "/" + x.removeprefix(path)}
     else:
         entries = {path: filesystem.info(path)}

@@ -220,7 +220,8 @@ class _Download:
 
     def close(self) -> None:
         """Disconnects. A further read connects again."""
-        stream, self._stream = self._stream, None
+        stream = self._stream
+        self._stream = None
         if stream is not None:
             with suppress(Exception):  # The connection may be broken already.
                 stream.close()
