@@ -64,7 +64,7 @@ ADDRESSES: Final = _Addresses()
 class GroupedOption(click.Option):
     """An option that knows its section of ``--help``."""
 
-    def __init__(self, *args: Any, group: Group | None = None, **options: Any) -> None:  # noqa: ANN401 - those of click.Option
+    def __init__(self, *args: Any, group: Group | None = None, **options: Any) -> None:  # noqa: ANN401 - the arguments of click.Option
         super().__init__(*args, **options)
         self.group = group
 
@@ -79,7 +79,7 @@ class GroupedCommand(click.Command):
 
     def __init__(
         self,
-        *args: Any,  # noqa: ANN401 - those of click.Command
+        *args: Any,  # noqa: ANN401 - the arguments of click.Command
         main_options: Sequence[str],
         is_brief: bool = False,
         **options: Any,  # noqa: ANN401

@@ -127,7 +127,7 @@ class ComposedFleet:
         return LinkedContainer(name=name, container_id=str(container.id), pid=pid, ipv6=ipv6)
 
     def networks(self, names: Iterable[str]) -> list[tuple[str, dict[str, Any]]]:
-        """Returns the items of `networks_of` for those of the names that have a container now."""
+        """Returns the items of `networks_of` for the names that have a container now."""
         self.refresh()
         present = map(self.container, self.present.intersection(names))
         return [item for container in present for item in networks_of(container).items()]

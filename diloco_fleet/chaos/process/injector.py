@@ -137,7 +137,7 @@ class LocalInjector(Injector):
             raise impossible(f"{name} belongs to another user: {error.strerror}") from error
 
     def _each_in_tree(self, name: str, act: Callable[[int], None]) -> None:
-        """Calls ``act`` with the descriptor of a process, then with that of each descendant."""
+        """Calls ``act`` with a process's descriptor, and then with each descendant's descriptor."""
         with self._open(name) as process:
             act(process)
         root = self.pids().get(name)
