@@ -345,7 +345,7 @@ def test_the_planned_row_has_the_settings_of_diloco_plan(tmp_path):
     )
     planned = json.loads(CliRunner().invoke(diloco, command).stdout)
     recommended = dict(zip(planned["flags"][::2], planned["flags"][1::2], strict=True))
-    del recommended["--total-tokens"]  # The benchmark's budget is wall time.
+    recommended["--total-tokens"] = str(row.most_tokens)  # The benchmark's batches are smaller.
     del recommended["--shards"]  # Its model is small, and shards change no bit.
     assert recommended.pop("--recover") == row.values["recover"]
     assert recommended.pop("--quorum") == str(RunSettings().quorum)
