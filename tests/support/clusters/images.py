@@ -5,6 +5,7 @@ imports nothing, and all nodes share one copy of PyTorch in memory.
 """
 
 import json
+import re
 import shutil
 import tempfile
 from pathlib import Path
@@ -55,7 +56,9 @@ def build() -> None:
             tree = extract_release(folder)
             for wheel in ROOT.glob("wheels/*.whl"):
                 (tree / "wheels" / wheel.name).hardlink_to(wheel)
-            run(tree / "scripts/build-images.sh", COMMIT)
+            # The wheel is built for this checkout's Python, which is newer than the release's.
+            base = re.findall(r"^ARG (BASE=.+)", (ROOT / "Dockerfile").read_text(), re.MULTILINE)
+            run("env", *base, tree / "scripts/build-images.sh", COMMIT)
 
 
 def _pack(image: str, program: Path) -> None:
