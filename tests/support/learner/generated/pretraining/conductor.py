@@ -184,6 +184,7 @@ class Conductor:
         self._step(job, is_terminated=True)
         while job.requests:
             self._step(job)
+        self._version = self._hub.get_version()  # A draining learner gets a last sync.
 
     def _roll_back(self, *, is_live, skips):
         """Takes a snapshot, trains on, and restores it."""
