@@ -5,13 +5,12 @@ import json
 import os
 import subprocess
 import time
-import urllib.error
-import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 from unittest import mock
 
+from benchmarks.harness.pages import fetch
 from diloco_fleet.local.plan import free_ports
 
 KEY: Final = "test-key"
@@ -43,7 +42,7 @@ def s3_server(folder: Path, host: str = "127.0.0.1") -> Iterator[str]:
         process = subprocess.Popen(command, stdout=file, stderr=file, cwd=folder)
     try:
         deadline = time.monotonic() + 90
-        while not _answers(endpoint):
+        while fetch(f"{endpoint}/healthz") is None:
             assert process.poll() is None, log.read_text()
             assert time.monotonic() < deadline, log.read_text()
             time.sleep(0.1)
@@ -54,18 +53,6 @@ def s3_server(folder: Path, host: str = "127.0.0.1") -> Iterator[str]:
         for port in ports.values():
             for socket in Path("/tmp").glob(f"seaweedfs-*-{port}.sock"):
                 socket.unlink()
-
-
-def _answers(endpoint: str) -> bool:
-    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-    try:
-        opener.open(f"{endpoint}/healthz", timeout=5).close()
-    except urllib.error.HTTPError as error:
-        error.close()
-        return False
-    except OSError:
-        return False
-    return True
 
 
 @contextlib.contextmanager

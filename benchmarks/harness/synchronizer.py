@@ -1,12 +1,12 @@
 """A synchronizer process on loopback, and its metrics."""
 
 import os
-import urllib.request
 from contextlib import AsyncExitStack, ExitStack
 from pathlib import Path
 
 from prometheus_client.parser import text_string_to_metric_families
 
+from benchmarks.harness.pages import fetch
 from benchmarks.harness.process import SYNCHRONIZER, Process
 from diloco_fleet.local.plan import free_ports
 
@@ -16,14 +16,9 @@ Values = dict[tuple[str, tuple[tuple[str, str], ...]], float]
 
 def scrape(url: str) -> Values:
     """Reads a metrics page; empty if it does not answer."""
-    try:
-        with urllib.request.urlopen(url, timeout=10.0) as answer:
-            text = answer.read().decode()
-    except OSError:
-        return {}
     return {
         (sample.name, tuple(sorted(sample.labels.items()))): sample.value
-        for family in text_string_to_metric_families(text)
+        for family in text_string_to_metric_families(fetch(url) or "")
         for sample in family.samples
     }
 

@@ -4,11 +4,11 @@ import contextlib
 import json
 from pathlib import Path
 from urllib.parse import urlencode, urlsplit
-from urllib.request import ProxyHandler, build_opener
 
 import pytest
 import yaml
 
+from benchmarks.harness.pages import fetch
 from benchmarks.harness.process import Process
 from decoupled_diloco.fault_points import FaultPoint
 from diloco_fleet.local.plan import free_ports
@@ -40,12 +40,9 @@ class Prometheus:
 
     def labels(self, query: str, label: str) -> set[str]:
         """Returns a label's values in the result of a query; none while Prometheus starts."""
-        url = f"http://{self._address}/api/v1/query?{urlencode({'query': query})}"
-        try:
-            with build_opener(ProxyHandler({})).open(url, timeout=10) as answer:
-                return {x["metric"][label] for x in json.load(answer)["data"]["result"]}
-        except OSError:
-            return set()
+        answer = fetch(f"http://{self._address}/api/v1/query?{urlencode({'query': query})}")
+        results = json.loads(answer)["data"]["result"] if answer else []
+        return {x["metric"][label] for x in results}
 
     def firing(self) -> set[str]:
         return self.labels('ALERTS{alertstate="firing"}', "alertname")

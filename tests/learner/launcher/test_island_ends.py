@@ -114,7 +114,7 @@ def kill(pod):
     ("failing", "expected"),
     [
         pytest.param(0, [64, 75], marks=pytest.mark.integration),
-        pytest.param(1, [75, 1], marks=pytest.mark.release),
+        pytest.param(1, [75, 64], marks=pytest.mark.release),
     ],
 )
 def test_no_pod_succeeds_if_a_rank_fails_after_the_loop(pods, failing, expected):
