@@ -10,7 +10,15 @@ from tests.support.fleet.harness import Fleet
 
 pytestmark = [pytest.mark.integration, pytest.mark.release]
 
-SETTINGS = "[run]\nrecipe = 'fast'\nnum_fragments = 3\nsync_interval = 6\n[fleet]\npace = 0.05\n"
+SETTINGS = """
+[run]
+recipe = "fast"
+num_fragments = 3
+sync_interval = 6
+data_mode = "shards"  # With leases, the hub would choose the order.
+[fleet]
+pace = 0.05
+"""
 SCRIPT = """
 import os, sys, torch
 from learner_client import Learner
