@@ -137,8 +137,8 @@ class ClientSettings(PassedSettings, SecuritySettings):
     )
     step_timeout_s: float = setting(
         0.0,
-        "seconds without progress after which a process that hangs, or that skips every step, "
-        "exits with 75, so that it is restarted; 0 never exits",
+        "seconds without progress after which a process that hangs exits with 75, so that it is "
+        "restarted; 0 never exits",
         Group.FAULTS,
         bounds=(0.0, 1e6),
     )

@@ -5,6 +5,7 @@ import re
 import socket
 import subprocess
 import sys
+from importlib.metadata import version
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -112,7 +113,7 @@ def test_make_ends_with_the_measured_step_beside_the_plan():
     code, report = report_of([*command, "--no-print-directory"], ROOT)
     assert code == 0, report
     assert "GPUs: simulated" in report
-    assert f"torch {torch.__version__}" in report
+    assert f"torch {version('torch')}" in report
     assert "- a timed loop merges and saves: single passed" in report
     rows = re.findall(r"(?m)^\| (.+?) \| ([\d.]+) \| ([\d.]+) \|$", report)
     figures = {name: (float(measured), float(planned)) for name, measured, planned in rows}

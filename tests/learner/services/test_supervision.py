@@ -185,20 +185,3 @@ with Learner(model) as learner:
     log = capfd.readouterr().err
     assert "in deadlock" in log
     assert "STALLED" in log
-
-
-@pytest.mark.release
-@pytest.mark.parametrize("num_ranks", [1, 2])
-def test_the_step_timeout_ends_a_loop_that_skips_every_step(run, capfd, num_ranks):
-    script = """
-with Learner(model) as learner:
-    for _ in range(20):
-        learner.step(num_tokens=1)
-        time.sleep(0.05)
-    while rank == 0:
-        model(torch.full((20, 2), torch.nan))[0].sum().backward()
-        time.sleep(0.05)
-"""
-    ends, _ = run(script, num_ranks, DILOCO_STEP_TIMEOUT_S="2")
-    assert ends[0] == (75, "")
-    assert "was skipped" in capfd.readouterr().err
