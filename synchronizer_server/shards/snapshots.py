@@ -127,13 +127,14 @@ async def finish_rescue(
     Raises:
         DilocoError: a shard or the snapshots' folder has failed. The call can be repeated.
     """
+    name = SnapshotName(record.term, record.global_step)
     try:
         await group.load(record.versions, ())
     except DilocoError as error:
         if error.reason not in LOST:
             raise
-        await runner.submit(partial(snapshots.abandon_rescue, record, error))
+        logger.warning("this replica cannot complete snapshot %s: %s", name, error.message)
         return
-    ranges = snapshots.ranges(SnapshotName(record.term, record.global_step), len(group.links))
+    ranges = snapshots.ranges(name, len(group.links))
     await SnapshotTransfer(group, ranges, record.versions, runner).save()
     await runner.submit(partial(snapshots.end_rescue, record))

@@ -5,6 +5,7 @@ Those that take a `Location` also write to object storage, where every write is 
 
 import contextlib
 import os
+import secrets
 import threading
 from collections.abc import Callable, Iterable, Iterator
 from io import BufferedIOBase
@@ -50,6 +51,12 @@ def write_durably(path: Location, *parts: bytes | memoryview) -> None:
     sync_path(path.parent)
 
 
+def write_shared(path: Location, *parts: bytes | memoryview) -> None:
+    """Like `write_durably`, for a file that several replicas may write at once."""
+    write_blocks(path, parts, sync=True, num_bytes=sum(map(len, parts)), tag=secrets.token_hex(8))
+    sync_path(path.parent)
+
+
 def write_blocks(
     path: Location,
     parts: Iterable[bytes | memoryview],
@@ -57,12 +64,16 @@ def write_blocks(
     sync: bool,
     num_bytes: int = 0,
     pause: Pause | None = None,
+    tag: str = "",
 ) -> None:
-    """Like `write_atomic`, for parts that come one at a time. ``num_bytes`` is their sum."""
+    """Like `write_atomic`, for parts that come one at a time. ``num_bytes`` is their sum.
+
+    The ``tag`` becomes part of the temporary name.
+    """
     if isinstance(path, Url):
         objects.write(path, parts)
         return
-    with _temporary(path, num_bytes) as temporary:
+    with _temporary(path, num_bytes, tag) as temporary:
         volume_of(path).write(temporary, parts, sync=sync, num_bytes=num_bytes, pause=pause)
         temporary.replace(path)
 
@@ -119,9 +130,9 @@ class Draft:
 
 
 @contextlib.contextmanager
-def _temporary(path: Path, num_bytes: int) -> Iterator[Path]:
+def _temporary(path: Path, num_bytes: int, tag: str = "") -> Iterator[Path]:
     """Provides a file's temporary name, and removes that file after an error."""
-    temporary = path.with_name(path.name + TEMPORARY_SUFFIX)
+    temporary = path.with_name(path.name + tag + TEMPORARY_SUFFIX)
     with storage_errors(path, num_bytes=num_bytes):
         try:
             yield temporary

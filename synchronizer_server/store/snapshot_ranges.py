@@ -25,7 +25,7 @@ from decoupled_diloco.storage.store_format import RUN_FILE, SHARDED_FORMAT, desc
 from decoupled_diloco.values.urls import Url
 from decoupled_diloco.values.versions import Version
 from synchronizer_server.store.envelope import Envelope, decode_run
-from synchronizer_server.store.files import check_range_file, write_durably
+from synchronizer_server.store.files import check_range_file, write_shared
 
 _TOKEN: Final = re.compile(r"[0-9a-f]{16}")
 
@@ -78,7 +78,7 @@ class SnapshotRanges:
 
     def write(self, name: str, parts: Sequence[Payload]) -> None:
         """Writes a whole file durably."""
-        write_durably(self.folder / name, *parts)
+        write_shared(self.folder / name, *parts)
 
     def read(self, layout: Layout, fragment: int, version: Version, wanted: Range) -> FragmentState:
         """Returns the state of any range of a fragment, from the files that overlap it.

@@ -20,7 +20,8 @@ their files, and completes it with `keep`, which prunes the periodic ones. A sna
 is dropped, and the next leader cleans up after one that was interrupted.
 
 A store that is about to drop rounds *rescues* them first, with `begin_rescue` and `end_rescue`.
-Shards add their files in between. Only an operator removes such a snapshot.
+Shards add their files in between. Replicas that share the folder work on the same rescue, and any
+of them may complete it, so only an operator removes such a snapshot.
 """
 
 import contextlib
@@ -70,6 +71,7 @@ from synchronizer_server.store.files import (
     sync_path,
     write_blocks,
     write_durably,
+    write_shared,
 )
 from synchronizer_server.store.paths import StorePaths, listing
 from synchronizer_server.store.snapshot_ranges import SnapshotRanges
@@ -270,10 +272,10 @@ class DiskSnapshots:
         name = SnapshotName(record.term, record.global_step)
         directory = self.directory(name)
         # The run leaves these rounds, so `latest` must pass over them.
-        write_durably(mark_of(directory, name.line), b"")
+        write_shared(mark_of(directory, name.line), b"")
         if not self._is_complete(name):
             manifest = _manifest_without_learners(record, "only the hub's rounds were rescued")
-            write_durably(directory / MANIFEST, encode_manifest(manifest))
+            write_shared(directory / MANIFEST, encode_manifest(manifest))
         restore = ["--store", self._paths.root, "--snapshots", self._paths.snapshots]
         restore += ["--run-id", record.run_id, "--snapshot", str(name)]
         logger.warning(
@@ -285,17 +287,9 @@ class DiskSnapshots:
             shlex.join(map(str, restore)),
         )
 
-    def abandon_rescue(self, record: RoundRecord, error: DilocoError) -> None:
-        """Removes a rescue that cannot be completed, because a shard has lost its rounds."""
-        name = SnapshotName(record.term, record.global_step)
-        logger.warning("snapshot %s cannot keep the discarded rounds: %s", name, error.message)
-        if not self._is_complete(name):
-            with storage_errors(directory := self.directory(name)):
-                volume_of(directory).remove_tree(directory)
-
     def unfinished_rescues(self) -> list[Envelope]:
-        """Returns the records of the rescues that still lack their shards' files."""
-        rescues = filter(self._is_rescue, snapshot_names(self._paths.snapshots))
+        """Returns the records of the rescues that still lack their shards' files, newest first."""
+        rescues = filter(self._is_rescue, reversed(snapshot_names(self._paths.snapshots)))
         folders = (self.directory(name) for name in rescues if not self._is_complete(name))
         return [record_in(folder) for folder in folders if locations.exists(_record_path(folder))]
 

@@ -7,12 +7,15 @@ import pytest
 
 from benchmarks.harness.polling import until
 from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.storage.store_format import SHARDS_FOLDER
 from decoupled_diloco.values.urls import Url
 from synchronizer_server.node.restore import restore_store
 from synchronizer_server.shards import snapshots
 from synchronizer_server.shards.group import Group
 from synchronizer_server.shards.ranges import Ranges
 from synchronizer_server.shards.session import Session
+from synchronizer_server.store.snapshot_ranges import SnapshotRanges
+from synchronizer_server.store.volume import Volume
 from tests.support.outer_optimizers import outer_settings
 from tests.support.synchronizer.shard_kit import exported, resumed, scripted, settings_for
 
@@ -100,6 +103,35 @@ async def test_restore_sets_back_shards_that_hold_later_rounds(tmp_path, plain):
     await resumed(tmp_path, 2, 4, RUN)
     assert restore_store(tmp_path, RUN.run_id, None, "latest").num_given_up == 4
     assert await resumed(tmp_path, 2, 3, RUN) == plain[1]
+
+
+async def test_replica_that_has_lost_a_shard_leaves_the_discarded_rounds_to_its_peer(
+    tmp_path, plain
+):
+    damaged, whole, shared = (tmp_path / name for name in ("damaged", "whole", "snapshots"))
+    await take(whole, shared)
+    await resumed(whole, 2, 3, RUN, snapshots=shared)
+    shutil.copytree(whole, damaged)
+    shutil.rmtree(max((damaged / SHARDS_FOLDER).iterdir()))
+    for store in (damaged, whole):
+        restore_store(store, RUN.run_id, shared, "1.2")
+    for store in (damaged, whole):
+        await resumed(store, 2, 0, RUN, snapshots=shared)
+    restore_store(again := tmp_path / "again", RUN.run_id, shared, "2.5")
+    assert await resumed(again, 2, 0, RUN, snapshots=shared) == plain[1]
+
+
+async def test_replicas_may_write_the_same_range_at_once(tmp_path, monkeypatch):
+    ranges, write = SnapshotRanges(tmp_path, 2), Volume.write
+
+    def write_beside_a_peer(*arguments, **options):
+        write(*arguments, **options)
+        monkeypatch.undo()
+        ranges.write("range", [b"state"])
+
+    monkeypatch.setattr(Volume, "write", write_beside_a_peer)
+    ranges.write("range", [b"state"])
+    assert {x.name: x.read_bytes() for x in tmp_path.iterdir()} == {"range": b"state"}
 
 
 async def test_pointer_of_an_interrupted_restore_does_not_hide_later_rounds(tmp_path, plain):
