@@ -98,6 +98,10 @@ class Sites(ProcessSet):
         command = [*DILOCO, "status", f"--address={self.address(*self.servers)}"]
         return " ".join(subprocess.check_output(command, text=True).split())
 
+    def promote(self, server):
+        command = [*DILOCO, "promote", "--lost-hub", "--yes", f"--address={self.address(server)}"]
+        return subprocess.run(command, capture_output=True, check=False).returncode == 0
+
     def lines(self, name, kind):
         return read_lines(self.folder / f"{name}.journal", kind)
 
@@ -120,6 +124,8 @@ class Sites(ProcessSet):
         """Gives the run an end. No round is merged twice, and all sites end with one model."""
         self.processes.pop(server).stop()
         self.serve(server, self.lines(server, "round")[-1]["global_step"] + 4 * FRAGMENTS)
+        if "east" not in sites:  # After a restart, it waits for the silent peer or for an operator.
+            self.wait_until(lambda: self.metric(server, "diloco_leader") or self.promote(server))
         for site in sites:
             self.processes[f"{site}-rank-0"].finish()
         assert len({(self.folder / f"{x}.safetensors").read_bytes() for x in sites}) == 1
