@@ -240,7 +240,7 @@ def test_with_amp_an_overflow_changes_nothing_and_updates_arrive(fused):
 
 # PyTorch warns of its own code when the compiler is imported.
 @pytest.mark.release
-@pytest.mark.filterwarnings("ignore:`torch.jit.script_method` is deprecated")
+@pytest.mark.filterwarnings("ignore:`torch.jit.script_method` is not supported")
 def test_compiled_model_and_optimizer_step_see_updates_without_compiling_again():
     model = make_model()
     compiled, optimizer = torch.compile(model, backend="eager"), SGD(model.parameters(), 0.1)

@@ -23,7 +23,9 @@ def _is_ours():
     """Whether the nearest caller outside the standard library belongs to this project."""
     frame = sys._getframe(2)
     while frame is not None:
-        package = (frame.f_globals.get("__package__") or "").partition(".")[0]
+        # A library of one file has no package.
+        name = frame.f_globals.get("__package__") or frame.f_globals.get("__name__", "")
+        package = name.partition(".")[0]
         if package == "importlib" or (package and package not in sys.stdlib_module_names):
             return package in _OURS
         frame = frame.f_back

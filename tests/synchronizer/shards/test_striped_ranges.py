@@ -209,7 +209,7 @@ async def test_a_standby_copies_over_stripes_under_tls(
 @pytest.mark.parametrize("admits_stripes", [True, *for_release(False)])
 async def test_a_recovery_is_striped_both_ways(tmp_path, monkeypatch, striped, admits_stripes):
     if not admits_stripes:
-        monkeypatch.setattr("synchronizer_server.fragments.staging.MAX_STRIPES", 0)
+        monkeypatch.setattr("synchronizer_server.service.synchronizer.MAX_STRIPES", 0)
     trained, given = drifting()
     new = torch.nn.Linear(1, 10 * SLAB)
     taken = torch.optim.SGD(new.parameters(), lr=0.001, momentum=1.0)
