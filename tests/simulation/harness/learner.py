@@ -4,6 +4,7 @@ import asyncio
 import random
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
 from contextlib import aclosing
+from operator import attrgetter
 from typing import Any, Final
 
 import numpy as np
@@ -187,9 +188,13 @@ class SimulatedLearner(Process):
         return push
 
     def _repeats(self, header: pb.PushHeader) -> bool:
-        """Whether a true push has left before, whose work a refused forgery would make it keep."""
+        """Whether this push has left before, even with false counters, and may have been merged.
+
+        If its repetition were a refused forgery, the learner would keep that work.
+        """
         keeps_work = self.environment.settings.keeps_delayed_steps
-        return keeps_work and any(x[0].header == header for x in self.sent)
+        name = attrgetter("term", "global_step", "fragment", "local_step")
+        return keeps_work and any(name(x[0].header) == name(header) for x in self.sent)
 
     def _on_joined(self, _: None, grant: Grant) -> None:
         if grant.term not in self.terms:  # The new leader may lack an accepted push.
