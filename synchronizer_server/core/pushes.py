@@ -316,9 +316,9 @@ class PushHandler:
         pending = round_.pending[learner_id]
         has_progressed = pending.staged_bytes > 0 or pending.was_preparing
         learner = self.state.roster.current(learner_id, pending.incarnation)
-        if learner is not None and has_progressed:
+        if learner is not None and pending.progressed_at is not None:
             # Allow more time in the next round. Otherwise a slow learner could never complete a
-            # push and be measured.
+            # push and be measured. Even its first chunk may take longer than the limit.
             learner.transfer_s = max(learner.transfer_s or 0.0, pending.limit_s)
         if len(round_.accepted) >= self.state.quorum:
             self.state.links.on_late(learner_id, pending, self.state.now)

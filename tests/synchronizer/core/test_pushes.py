@@ -197,6 +197,13 @@ def test_a_push_that_is_not_complete_in_time_is_too_late_and_gets_more_time_next
     assert asked.core.state.pace.push_limit_s(1e9) == asked.settings.push_timeout_s
 
 
+def test_a_push_whose_first_chunk_is_late_gets_more_time_next_time(asked):
+    asked.push("b")
+    asked.push_open("a")
+    assert "a dropped NO_PROGRESS" in answers(asked.advance(1.0))
+    assert asked.core.state.roster["a"].transfer_s == 1.0
+
+
 def test_progress_does_not_extend_the_limit(asked):
     """A hostile learner that trickles bytes cannot delay the round beyond its limit."""
     asked.push("b")
