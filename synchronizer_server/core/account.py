@@ -46,6 +46,7 @@ class LearnerAccount:
         settled: the sum of ``settled_by_fragment``.
         settled_by_fragment: how many of the trained tokens are settled in each fragment.
         pushed_steps: by fragment, the local step of its last committed push in this term.
+        trained_at_push: what ``trained`` was when its last push of any fragment was committed.
         tokens_per_sync: its usual tokens in H steps of the median learner; 0 if it is unknown.
         num_averaged: the pushes in that moving average.
         local_step: the last step that ``trained`` includes.
@@ -62,6 +63,7 @@ class LearnerAccount:
     settled: int = 0
     settled_by_fragment: dict[int, int] = field(default_factory=dict)
     pushed_steps: dict[int, int] = field(default_factory=dict)
+    trained_at_push: int = 0
     tokens_per_sync: float = 0.0
     num_averaged: int = 0
     local_step: int = 0
@@ -91,6 +93,17 @@ class LearnerAccount:
             reached_step=self.coverage.reached_step,
             marks=self.marks,
         )
+
+    def count_pending(self, fragment: int) -> int:
+        """Returns how many of the tokens that the learner keeps may still reach a fragment.
+
+        A slow link delivers one fragment after the other, however long that takes. Once it stops,
+        old work may never arrive. If it does, its push corrects the count.
+        """
+        num_unsettled = self.trained - self.settled_by_fragment.get(fragment, 0)
+        num_fresh = int(FRESH_SYNCS * self.tokens_per_sync)
+        is_delivering = self.trained - self.trained_at_push <= num_fresh
+        return num_unsettled if is_delivering else min(num_fresh, num_unsettled)
 
     def settle(self, fragment: int, num_pending: int = 0) -> int:
         """Settles all but the newest tokens in a fragment. Returns how many that adds."""
@@ -188,10 +201,8 @@ class Account:
                     own.coverage.on_merged(round_.fragment, start, push.local_step)
                 continue
             is_kept = not is_harmful(learner_id) and self._keeps_work(learner, round_)
-            # Old work may never arrive. If it does, its push corrects the count.
-            num_fresh = int(FRESH_SYNCS * own.tokens_per_sync) if is_kept and learner.live else 0
-            num_unsettled = own.trained - own.settled_by_fragment.get(round_.fragment, 0)
-            own.settle(round_.fragment, min(num_fresh, num_unsettled))
+            num_pending = own.count_pending(round_.fragment) if is_kept and learner.live else 0
+            own.settle(round_.fragment, num_pending)
             if has_leases and own.has_reported and not is_kept:
                 own.coverage.on_missed(
                     round_.fragment, round_.global_step, own.local_step, learner.known_global_steps
@@ -222,6 +233,7 @@ class Account:
         if is_seamless and settings.keeps_delayed_steps:
             num_lost = 0  # The gap is only an estimation error, which the next round corrects.
         own.pushed_steps[fragment] = push.local_step
+        own.trained_at_push = own.trained
         own.merged = _countable(own.merged + push.num_tokens)
         self._num_merged += push.num_tokens
         own.overwritten = _countable(own.overwritten + min(num_lost, num_ordinary))
@@ -247,6 +259,7 @@ class Account:
         own = self._learners[learner_id] = LearnerAccount(
             trained=trained,
             merged=merged,
+            trained_at_push=trained,
             overwritten=record.overwritten,
             tokens_per_sync=record.tokens_per_sync,
             num_averaged=_AVERAGED_SYNCS * num_fragments if record.tokens_per_sync else 0,
