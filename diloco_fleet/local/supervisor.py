@@ -151,12 +151,14 @@ class Bounds:
         finish_s: for the last learners after the first has finished, and for the evaluator.
         interval_s: between two polls of the processes.
         join_s: until a warning about a user's command that has not joined.
+        takeover_s: for another synchronizer to lead, once one has ended for good.
     """
 
     drain_s: float = 30.0
     finish_s: float = 300.0
     interval_s: float = 0.1
     join_s: float = 60.0
+    takeover_s: float = 300.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -241,6 +243,7 @@ class Supervisor:
         self._was_incomplete = False
         self._ended_early = False
         self._survey_due = time.monotonic()
+        self._leader_due = math.inf
         self._join_due: float | None = time.monotonic() + self.bounds.join_s
 
     def request_stop(self, number: signal.Signals | None = None) -> None:
@@ -298,7 +301,7 @@ class Supervisor:
             self._survey_due = now + _SURVEY_S
             self._survey_commands(now)
         if self.phase is Phase.RUNNING:
-            self._check_progress()
+            self._check_progress(now)
         if self.phase in (Phase.FINISHING, Phase.DRAINING):
             while self._stages and self._stages[0](now):
                 self._stages.pop(0)
@@ -375,14 +378,23 @@ class Supervisor:
                         f"Its output: {learner.spec.log}"
                     )
 
-    def _check_progress(self) -> None:
-        """Detects that the run is complete or cannot continue."""
+    def _find_missing_leader(self, now: float) -> Process | None:
+        """Returns a process that has ended for good, if no synchronizer can lead without it."""
         ended = [
             [x for x in (process, *self._shards_of.get(process.name, ())) if x.ended]
             for process in self._synchronizers
         ]
-        if all(ended):
-            self._fail(ended[0][0])
+        if not any(ended) or self.leader() is not None:
+            self._leader_due = math.inf
+        else:
+            # The survivor waits for ever for a peer whose store may have more rounds.
+            self._leader_due = min(self._leader_due, now + self.bounds.takeover_s)
+        return max(ended, key=bool)[0] if all(ended) or now >= self._leader_due else None
+
+    def _check_progress(self, now: float) -> None:
+        """Detects that the run is complete or cannot continue."""
+        if missing := self._find_missing_leader(now):
+            self._fail(missing)
         elif culprit := next((x for x in self._learners if x.error is not None), None):
             self._culprit = culprit
             self._drain(f"{culprit.name} has met an error that no restart can mend: draining")

@@ -73,6 +73,8 @@ def test_run_continues_with_one_synchronizer_and_without_redis(fleet: ShellFleet
         ["while [ ! -e go ]; do sleep 0.02; done; " + FINISHES],
         synchronizers={**BOTH, "synchronizer-0": WRONG},
         redis="exit 64",
+        leader=lambda: "synchronizer-1",
+        takeover_s=0,
     )
 
     def both_gone() -> None:
@@ -88,10 +90,15 @@ def test_run_continues_with_one_synchronizer_and_without_redis(fleet: ShellFleet
     )
 
 
-def test_run_fails_when_all_synchronizers_have_failed(fleet: ShellFleet) -> None:
-    both = dict.fromkeys(BOTH, WRONG)
+@pytest.mark.parametrize(
+    ("peer", "takeover_s"), [(WRONG, 300), (SERVES, 0.05)], ids=["fails too", "waits for it"]
+)
+def test_run_fails_when_no_synchronizer_can_lead(fleet, peer, takeover_s):
+    both = {"synchronizer-0": peer, "synchronizer-1": WRONG}
     outcome = fleet.run(
-        fleet.supervisor([SERVES], synchronizers=both, redis=SERVES, evaluator=SERVES)
+        fleet.supervisor(
+            [SERVES], synchronizers=both, redis=SERVES, evaluator=SERVES, takeover_s=takeover_s
+        )
     )
     assert (outcome.name, outcome.exit_code) == ("failed", 74)
     assert outcome.error is not None

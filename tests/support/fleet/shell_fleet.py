@@ -50,6 +50,7 @@ class ShellFleet:
         max_restarts: int = 5,
         drain_s: float = 30.0,
         finish_s: float = 30.0,
+        takeover_s: float = 30.0,
         is_complete: Callable[[], bool] = lambda: False,
     ) -> Supervisor:
         plan = Plan(
@@ -73,7 +74,9 @@ class ShellFleet:
             plan,
             leader=leader,
             policy=RestartPolicy(restart=restart, max_restarts=max_restarts),
-            bounds=Bounds(drain_s=drain_s, finish_s=finish_s, interval_s=0.01),
+            bounds=Bounds(
+                drain_s=drain_s, finish_s=finish_s, takeover_s=takeover_s, interval_s=0.01
+            ),
             journal=self.open_journal(),
             is_complete=is_complete,
             on_failure=lambda *notice: self.failures.append(notice),
