@@ -88,6 +88,9 @@ def test_a_grown_source_has_each_sample_once_through_kills_and_an_added_site(cas
             fleet.run_to(syncs + failover_after)
             fleet.restart(fleet.leader(), 5)
         fleet.run_to(4)
+        # A new leader settles a learner's steps only once it has had a push of each fragment.
+        pushed = fleet.engine.core.state.account.of("l1").pushed_steps
+        assert run_until(fleet, 60, lambda: len(pushed) == fleet.settings.num_fragments)
         assert max(Counter(samples_in_model(fleet)).values()) == 1
         last_steps = [x for x in fleet.steps if x.learner_id == "l1"][-H - fleet.settings.overlap :]
         fleet.restart(fleet.learners[1], 20)

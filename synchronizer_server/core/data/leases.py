@@ -15,6 +15,8 @@ trains on several. An incarnation's leases go through these calls:
 No sample is skipped or listed as merged twice, except that samples on which scripts keep raising
 are skipped; see `suspects`. Merged positions advance only with committed rounds, so they agree with
 the round records. `dispatch` explains how a new leader learns of the leases that no record has.
+No record says which fragments a step has reached. A learner that dies between a failover and its
+next push of each fragment may therefore return some samples that had reached them all.
 
 A round settles the unnamed source at once, because the journal lists its merged ranges. Named
 sources are settled lazily, because a learner advances in nearly all of them in every round. The
