@@ -46,8 +46,7 @@ def main() -> None:
     existing = find_existing_torch() if args.torch == "existing" else None
     python = make_environment(args.venv, args.torch)
     if existing is None:
-        install_with_uv(python, LOCK)
-        install_pinned(python, args.torch, args.index)
+        install_pinned(python, args.torch, args.index, has_uv=install_with_uv(python, LOCK))
     else:
         install_around(python, existing)
     install_project(python)
@@ -121,8 +120,8 @@ def in_range(version: str, wanted: str) -> bool:
     return True
 
 
-def install_pinned(python: Path, choice: str, index: str | None) -> None:
-    """Installs all of requirements.lock."""
+def install_pinned(python: Path, choice: str, index: str | None, *, has_uv: bool = False) -> None:
+    """Installs all of requirements.lock. pip chooses torch's build, and uv what that needs."""
     options = []
     if choice == "cpu":
         url = probe_cpu_index() if index is None else index
@@ -131,6 +130,10 @@ def install_pinned(python: Path, choice: str, index: str | None) -> None:
         options = ["--extra-index-url", index]
     say("installing requirements.lock, torch among it: this takes a few minutes once")
     if sys.version_info[:2] <= PINNED_TORCH_PYTHON:
+        if has_uv:
+            # A CUDA build needs gigabytes of libraries, which pip unpacks one after the other.
+            pip(python, *options, "--no-deps", "--constraint", str(LOCK), "torch")
+            uv(python, "--constraint", str(LOCK), "torch")
         pip(python, *options, "--requirement", str(LOCK))
         return
     say("the pinned torch has no build for this Python, so the newest takes its place")
@@ -151,14 +154,18 @@ def install_with_uv(python: Path, lock: Path) -> bool:
     pip takes minutes to read the index pages of these packages, and uv seconds. torch is left to
     pip, whose configuration may select another build.
     """
-    if (uv := shutil.which("uv")) is None:
+    if shutil.which("uv") is None:
         return False
     with without_torch(lock) as requirements:
-        options = ["--quiet", "--no-deps", "--python", str(python), "--requirement", requirements]
-        if subprocess.run([uv, "pip", "install", *options], check=False).returncode == 0:
-            return True
-    say(f"uv could not install {lock.name}; trying pip")
-    return False
+        return uv(python, "--no-deps", "--requirement", requirements)
+
+
+def uv(python: Path, *arguments: str) -> bool:
+    """Runs uv pip install in the environment; returns whether that succeeded."""
+    command = ["uv", "pip", "install", "--quiet", "--python", str(python), *arguments]
+    if has_failed := subprocess.run(command, check=False).returncode != 0:
+        say("uv could not install the packages; trying pip")
+    return not has_failed
 
 
 @contextlib.contextmanager

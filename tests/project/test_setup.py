@@ -103,6 +103,20 @@ def test_the_index_for_torch_follows_the_choice(setup, monkeypatch, choice, inde
     assert seen == [*expected, "--requirement", str(setup.LOCK)]
 
 
+def test_uv_adds_the_libraries_of_the_torch_that_pip_has_chosen(setup, monkeypatch):
+    calls = []
+    for name in ("pip", "uv"):
+        monkeypatch.setattr(setup, name, lambda _, *given, name=name: calls.append((name, *given)))
+    monkeypatch.setattr(setup, "PINNED_TORCH_PYTHON", sys.version_info[:2])
+    setup.install_pinned(Path("python"), "cpu", "mine", has_uv=True)
+    torch = "--constraint", str(setup.LOCK), "torch"
+    assert calls == [
+        ("pip", "--extra-index-url", "mine", "--no-deps", *torch),
+        ("uv", *torch),
+        ("pip", "--extra-index-url", "mine", "--requirement", str(setup.LOCK)),
+    ]
+
+
 def pins_of(lock: Path) -> dict[str, str]:
     return dict(x.split("==") for x in lock.read_text().splitlines() if not x.startswith("#"))
 
