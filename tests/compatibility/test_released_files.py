@@ -100,8 +100,8 @@ def test_replayed_tape_has_damped_rounds(release):
     assert any(x.round.damping for x in Tape(recorded(release) / "disturbed/store/tape"))
 
 
+@pytest.mark.release
 @pytest.mark.usefixtures("same_kernels")
-@pytest.mark.integration
 @pytest.mark.parametrize("name", RUNS)
 def test_tape_replays_bit_for_bit_on_its_corpus(release, readings, name, tmp_path):
     assert stored.replay_hash(TODAY, copy_of(release, name, tmp_path)) == readings["replay"][name]

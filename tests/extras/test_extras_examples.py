@@ -89,6 +89,7 @@ def test_distributed_checkpoints_resume_with_the_same_or_more_ranks(serve, tmp_p
         attempt(launcher + script)
 
 
+@pytest.mark.release
 def test_islands_end_with_the_same_bits_after_a_rank_is_killed(serve, tmp_path, monkeypatch):
     monkeypatch.setenv("TORCH_DISABLE_SHARE_RDZV_TCP_STORE", "1")
     run = serve(num_learners=2, quorum=2, total_global_steps=16)  # no end without both

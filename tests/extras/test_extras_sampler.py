@@ -192,7 +192,7 @@ def test_hugging_face_refuses_to_dispatch_the_batches_of_one_ranks_sampler(tmp_p
         train(huggingface, diloco, loader, tmp_path, 1)
 
 
-@pytest.mark.parametrize("num_workers", [0, 1])
+@pytest.mark.parametrize("num_workers", [0, *for_release(1)])
 def test_lightning_skips_no_leased_batch_at_the_end_of_an_epoch(leasing, num_workers):
     diloco = connect(lightning, leasing)
     loader = plain_loader_for(diloco, num_workers=num_workers)

@@ -47,8 +47,8 @@ def status_at(address):
         return stub.GetStatus(admin_pb2.GetStatusRequest(), timeout=30, wait_for_ready=True)
 
 
-@pytest.mark.integration
-@pytest.mark.parametrize("kind", ["dataset", pytest.param("stream", marks=pytest.mark.release)])
+@pytest.mark.release
+@pytest.mark.parametrize("kind", ["dataset", "stream"])
 def test_all_exit_with_0_the_status_is_complete_and_the_model_is_exported(tmp_path, kind):
     address = f"127.0.0.1:{free_ports(0)[0]}"
     (tmp_path / "train.py").write_text(SCRIPT)

@@ -11,7 +11,7 @@ from tests.support.fleet.harness import Fleet, small
 
 # This fleet starts exactly as a user's does, with a different hash seed in each process.
 # Output during the import of torch counts too.
-pytestmark = [pytest.mark.integration, pytest.mark.fresh_processes]
+pytestmark = [pytest.mark.release, pytest.mark.fresh_processes]
 
 INFO = re.compile(r"[\d:.]+ I ")
 
@@ -19,7 +19,7 @@ INFO = re.compile(r"[\d:.]+ I ")
 @pytest.mark.parametrize(
     "arguments",
     [
-        pytest.param((), marks=pytest.mark.release),
+        (),
         ("--standby", "--shards", "2", "--data-mode", "leases"),
     ],
     ids=["plain", "standby, shards and leases"],

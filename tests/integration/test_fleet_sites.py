@@ -29,6 +29,7 @@ pytestmark = pytest.mark.integration
 SCRIPT = Path(__file__).parents[1] / "support" / "fleet" / "wide_island.py"
 
 
+@pytest.mark.release
 def test_run_with_sites_outlives_a_relay_and_replays_bit_for_bit(tmp_path):
     def sums_of(site):
         return next((x["sites"][site][0] for x in reversed(fleet.rounds())), 0)

@@ -28,6 +28,7 @@ def fleet(tmp_path_factory: pytest.TempPathFactory) -> Iterator[WiredFleet]:
         fleet.close()
 
 
+@pytest.mark.release
 def test_one_lineage_is_left_and_every_copy_is_the_same_bit_for_bit(fleet: WiredFleet) -> None:
     fleet.wait_for_rounds(8)
     fleet.wait_until(fleet.in_sync, "a standby in sync")

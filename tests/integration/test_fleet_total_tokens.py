@@ -16,7 +16,7 @@ assert island.settings.recipe == "fast"
 """
 
 
-@pytest.mark.integration
+@pytest.mark.release
 def test_the_shipped_trainer_decays_to_the_last_token_and_replays(tmp_path):
     flags = "--learners 2 --total-tokens 16k --preset micro --pace 0.05"
     with closing(Fleet(tmp_path, *flags.split(), "--slow-learner=1:0.5", "--tape=full")) as fleet:

@@ -28,7 +28,11 @@ def trace_of():
 
 @pytest.mark.integration
 @pytest.mark.parametrize(
-    ("seed", "trait"), [(7, "sites: with an island"), (103, "loader: generator function")]
+    ("seed", "trait"),
+    [
+        pytest.param(7, "sites: with an island", marks=pytest.mark.release),
+        (103, "loader: generator function"),
+    ],
 )
 def test_a_fleet_merges_its_samples_once_through_faults(trace_of, seed, trait):
     recipe = drawn(seed)

@@ -8,6 +8,7 @@ import pytest
 from tests.support.learner.generated.chains.recipes import NUM_STEPS, Recipe, drawn
 from tests.support.learner.generated.chains.verdicts import judge, judge_run
 from tests.support.learner.generated.verdicts import RIGHT, WRONG, tracing
+from tests.support.tiers import for_release
 
 IN_ORDER = list(range(NUM_STEPS))
 
@@ -19,7 +20,7 @@ def trace_of():
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize("seed", [6, 7, 8, 10, 11])
+@pytest.mark.parametrize("seed", [6, *for_release(7, 8, 10, 11)])
 def test_an_interrupted_script_trains_and_saves_as_an_undisturbed_one(trace_of, seed):
     verdict = judge(drawn(seed), trace_of(seed))
     assert verdict.kind == RIGHT, f"{drawn(seed)}: {verdict}"

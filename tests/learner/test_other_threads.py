@@ -43,6 +43,7 @@ def test_the_tripwire_notices_only_another_thread(touch):
 
 @pytest.mark.integration
 @pytest.mark.asyncio
+@pytest.mark.each_value
 @pytest.mark.parametrize("first_source", ["fresh", "peer"])
 @pytest.mark.parametrize("kind", ["Learner", "Island"])
 async def test_no_other_thread_touches_a_script_that_joins_trains_and_restarts(

@@ -334,7 +334,7 @@ assert len(list(loader)) == 1
 """
 
 
-@pytest.mark.integration
+@pytest.mark.release
 def test_a_loader_forks_its_workers_after_the_learner_has_left(monkeypatch):
     monkeypatch.delenv("GRPC_ENABLE_FORK_SUPPORT", raising=False)
     with served() as running:

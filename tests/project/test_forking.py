@@ -106,6 +106,7 @@ def test_a_fork_ends_in_the_same_way(script, fork_client, ending, code):
     assert (forked.stdout, forked.stderr) == (fresh.stdout, fresh.stderr)
 
 
+@pytest.mark.release
 def test_a_fork_imports_the_project_from_its_own_path(script, fork_client, tmp_path):
     (package := tmp_path / "release/learner_client").mkdir(parents=True)
     (package / "__init__.py").touch()
@@ -126,6 +127,7 @@ def test_a_fork_can_be_frozen_and_killed(script):
     assert process.returncode == -signal.SIGKILL
 
 
+@pytest.mark.release
 def test_a_launcher_forks_its_children_with_different_random_states(script, tmp_path):
     _, path = script(
         "import random\n"

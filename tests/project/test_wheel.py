@@ -82,6 +82,7 @@ def test_the_wheel_is_pure(wheel, wheel_names):
     assert not [x for x in wheel_names if x.endswith((".so", ".c", ".h"))]
 
 
+@pytest.mark.release
 def test_the_wheel_merges_without_any_program_or_writable_cache(wheel, tmp_path):
     shutil.unpack_archive(wheel, tmp_path, "zip")
     # Permissions would not stop root, but a file in the place of a folder does.

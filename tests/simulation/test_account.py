@@ -105,7 +105,7 @@ def test_samples_that_reached_no_fragment_are_delivered_later_or_trained_again(f
             assert len(in_model) == len(set(in_model))
 
 
-@pytest.mark.integration
+@pytest.mark.release
 def test_lasting_congestion_is_warned_of_until_it_ends():
     far = Site()
     with marked_fleet(Site(), far) as fleet:

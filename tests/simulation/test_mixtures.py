@@ -70,10 +70,8 @@ def test_shares_hold_through_kills_a_failover_and_an_added_site(seed):
     assert len(set(split(samples)["books"])) == LENGTHS["books"]
 
 
-@pytest.mark.integration
-@pytest.mark.parametrize(
-    "case", [(True, 0.05), *for_release((True, 0.2), (True, 1), *product([False], [0.05, 0.2, 1]))]
-)
+@pytest.mark.release
+@pytest.mark.parametrize("case", list(product([True, False], [0.05, 0.2, 1])))
 def test_a_grown_source_has_each_sample_once_through_kills_and_an_added_site(case):
     """A leader may die before any record has the growth."""
     was_unnamed, failover_after = case

@@ -313,7 +313,7 @@ def test_batches_depend_on_seed_shard_and_step_alone():
         assert not torch.equal(batch, other)
 
 
-@pytest.mark.integration
+@pytest.mark.release
 def test_two_processes_agree_on_every_bit():
     """Other processes have other addresses and another order of hashes."""
     schedule = rough_schedule(3, 3, 20, fault_rate=0.3)

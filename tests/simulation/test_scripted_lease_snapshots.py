@@ -277,7 +277,7 @@ def test_skipped_data_is_not_trained_on_after_a_restore(tmp_path: Path) -> None:
     run_in_virtual_time(main())
 
 
-@pytest.mark.integration
+@pytest.mark.release
 def test_a_learner_that_ran_past_the_cut_claims_nothing(tmp_path: Path) -> None:
     """The synchronizer alone went back: what is in its model was trained on rounds given up."""
     played = Played(

@@ -30,10 +30,8 @@ def check_seeds(seeds, **options):
     return outcomes
 
 
-@pytest.mark.integration
-@pytest.mark.parametrize(
-    "seeds", [range(7), *(pytest.param(range(x, x + 25), marks=RELEASE) for x in range(4, 200, 25))]
-)
+@pytest.mark.release
+@pytest.mark.parametrize("seeds", [range(7), *(range(x, x + 25) for x in range(4, 200, 25))])
 def test_no_invariant_is_broken_by_drawn_faults(seeds):
     counts = [x.counts for x in check_seeds(seeds)]
     assert sum(n for x in counts for name, n in x.items() if "_shard_at_" in name) > len(seeds)

@@ -145,7 +145,7 @@ def test_rounds_never_wait_for_a_standby_whose_link_is_too_narrow(num_shards):
         assert not is_in_sync(fleet, standby)
 
 
-@pytest.mark.integration
+@pytest.mark.release
 def test_shards_keep_a_bounded_log_for_an_absent_standby_and_remove_it_after_its_return():
     def count_entries():
         files = leader.shards[0]._shard.store.log.paths()

@@ -28,7 +28,7 @@ from tests.support.messages import mentions
 from tests.support.run_settings import paper_settings
 from tests.support.synchronizer.redis_server import free_port, running_redis
 
-pytestmark = [pytest.mark.redis, pytest.mark.integration]
+pytestmark = [pytest.mark.redis, pytest.mark.release]
 
 PATIENCE_S = 60.0
 RUN = paper_settings(

@@ -66,6 +66,7 @@ def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Project
         yield made
 
 
+@pytest.mark.release
 def test_datacenters_join_the_hub_and_a_mistyped_argument_stops_one_learner(project: Project):
     project.init("hub", "east")
     printed = project.run("up")

@@ -21,6 +21,7 @@ from synchronizer_server.settings import ServerSettings
 from tests.support.synchronizer.fake_learner import refusal
 from tests.support.synchronizer.relay_kit import SITE, site_fleet, site_settings
 from tests.support.synchronizer.shard_kit import NUM_FRAGMENTS, Model
+from tests.support.tiers import for_release
 from tests.support.tls_files import Authority
 
 pytestmark = [pytest.mark.asyncio, pytest.mark.integration]
@@ -46,9 +47,9 @@ def assert_same_steps(weights, expected):
     "merging",
     [
         {"merge": "rescaled"},
-        {"merge": "rda"},
-        {"merge": "average", "weighting": "tokens"},
-        {"granularity": "row"},
+        *for_release(
+            {"merge": "rda"}, {"merge": "average", "weighting": "tokens"}, {"granularity": "row"}
+        ),
     ],
     ids=["rescaled", "rda", "average-by-tokens", "rows"],
 )

@@ -52,7 +52,7 @@ async def test_a_stopped_fleet_keeps_its_optimizer_state(tmp_path, caplog, name)
     ("peer_mode", "mode", "source"),
     [
         ("peer", "peer", "peer"),
-        ("params", "peer", "checkpoint"),
+        pytest.param("params", "peer", "checkpoint", marks=pytest.mark.release),
         ("peer", "checkpoint", "checkpoint"),
     ],
 )

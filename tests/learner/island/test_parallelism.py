@@ -97,7 +97,11 @@ async def test_every_parallelism_publishes_the_bits_of_one_process(
 
 @pytest.mark.parametrize(
     ("cause", "num_shards"),
-    [("credentials", 0), ("route", 3), pytest.param("limit", 0, marks=release)],
+    [
+        pytest.param("credentials", 0, marks=release),
+        ("route", 3),
+        pytest.param("limit", 0, marks=release),
+    ],
 )
 async def test_rank_0_relays_the_same_bits_if_another_rank_cannot_connect(
     jobs, tmp_path, monkeypatch, cause, num_shards

@@ -21,7 +21,6 @@ from diloco_fleet.report.records import read_metrics
 from learner_client.data.order import SampleOrder
 from tests.support.fleet import elastic_island
 from tests.support.fleet.elastic_island import BATCH, NUM_SAMPLES, WIDTH
-from tests.support.tiers import for_release
 
 pytestmark = pytest.mark.integration
 
@@ -164,7 +163,8 @@ def assert_data_and_tokens_are_accounted(nodes, *, num_kills):
     assert abs(unreported) <= num_kills * 2 * BATCH * WIDTH
 
 
-@pytest.mark.parametrize("parallelism", ["ddp", *for_release("fsdp")])
+@pytest.mark.release
+@pytest.mark.parametrize("parallelism", ["ddp", "fsdp"])
 def test_an_island_shrinks_grows_and_outlives_its_first_node(nodes, parallelism):
     nodes.prepare(elastic_island.__file__, parallelism)
     first = nodes.start(0)

@@ -110,12 +110,10 @@ def kill(pod):
                 os.kill(pid, signal.SIGKILL)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("failing", "expected"),
-    [
-        pytest.param(0, [64, 75], marks=pytest.mark.integration),
-        pytest.param(1, [75, 64], marks=pytest.mark.release),
-    ],
+    [(0, [64, 75]), (1, [75, 64])],
 )
 def test_no_pod_succeeds_if_a_rank_fails_after_the_loop(pods, failing, expected):
     assert pods.run(f"train(); assert rank != {failing}") == expected

@@ -24,6 +24,7 @@ from tests.support.synchronizer.shard_kit import (
     scripted,
     settings_for,
 )
+from tests.support.tiers import for_release
 
 pytestmark = [pytest.mark.asyncio, pytest.mark.integration, pytest.mark.redis]
 
@@ -54,7 +55,7 @@ async def promoted(path, num_shards, **settings):
         yield replica
 
 
-@pytest.mark.parametrize("num_shards", [1, 2])
+@pytest.mark.parametrize("num_shards", [1, *for_release(2)])
 async def test_former_leader_keeps_the_rounds_that_a_promotion_discards(
     tmp_path, with_peer, num_shards
 ):

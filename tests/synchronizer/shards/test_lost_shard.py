@@ -135,6 +135,7 @@ async def test_wrong_stores_are_refused_and_lose_nothing(tmp_path, mistake, reas
     assert sorted(store.glob("shards/*/shard-*")) == before
 
 
+@pytest.mark.release
 async def test_a_damaged_shard_sends_the_run_back_to_its_snapshot(tmp_path):
     async with scripted(tmp_path, 2) as fleet:
         await fleet.snapshot()

@@ -54,7 +54,9 @@ async def results_of(play, path, run=None, counts=(1, 3)):
     return results[0]
 
 
-@pytest.mark.parametrize(("codec", "decay"), [("int4+zstd", 1.0), ("int2", 0.5)])
+@pytest.mark.parametrize(
+    ("codec", "decay"), [("int4+zstd", 1.0), pytest.param("int2", 0.5, marks=pytest.mark.release)]
+)
 async def test_learners_get_the_same_bits_from_one_two_and_four_shards(tmp_path, codec, decay):
     run = settings_for(
         codec_up=codec, codec_down=codec, error_feedback=True, error_feedback_decay=decay

@@ -14,6 +14,7 @@ from synchronizer_server.shards.store import ShardStore
 from synchronizer_server.store.range_log import MAX_UNSYNCED_ROUNDS
 from tests.support.synchronizer.fake_learner import PATIENCE_S
 from tests.support.synchronizer.shard_kit import resumed, scripted, settings_for
+from tests.support.tiers import for_release
 
 pytestmark = [pytest.mark.asyncio, pytest.mark.integration]
 
@@ -37,7 +38,7 @@ async def test_only_async_publishes_unsynced_rounds_without_a_standby(tmp_path, 
         assert sorted(unsynced(fleet)) == rounds
 
 
-@pytest.mark.parametrize("checkpoint_every", [2, 1000])
+@pytest.mark.parametrize("checkpoint_every", [2, *for_release(1000)])
 async def test_run_resumes_from_the_newest_round_that_survives_a_power_cut(
     tmp_path, checkpoint_every
 ):

@@ -26,6 +26,7 @@ from tests.support.object_storage import (
 )
 from tests.support.synchronizer.fake_learner import PATIENCE_S
 from tests.support.synchronizer.store_scenario import RUN
+from tests.support.tiers import for_release
 
 
 @pytest.fixture
@@ -154,7 +155,7 @@ def test_an_islands_files_are_restored_and_pruned_with_their_snapshot(run, url, 
 
 @pytest.mark.integration
 @pytest.mark.asyncio
-@pytest.mark.parametrize("num_shards", [1, 2])
+@pytest.mark.parametrize("num_shards", [1, *for_release(2)])
 async def test_a_fleet_survives_the_loss_of_its_store(tmp_path, num_shards):
     await survives_the_loss_of_its_store(tmp_path, Url(f"file://{tmp_path}/bucket"), num_shards)
 

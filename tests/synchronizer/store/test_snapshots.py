@@ -343,10 +343,8 @@ def test_snapshot_restores_a_store_with_damaged_newer_rounds(tmp_path: Path) -> 
 OPERATIONS = ["replace", "fsync", "unlink", "link", "mkdir", "rmdir"]
 
 
-@pytest.mark.integration
-@pytest.mark.parametrize(
-    "after_effect", [pytest.param(False, marks=pytest.mark.release), True], ids=["before", "after"]
-)
+@pytest.mark.release
+@pytest.mark.parametrize("after_effect", [False, True], ids=["before", "after"])
 @pytest.mark.parametrize("operation", OPERATIONS)
 def test_a_crash_at_any_file_operation_leaves_the_complete_ones_before_or_after(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, operation: str, after_effect: bool
