@@ -42,17 +42,6 @@ def _free_memory_after_success(
         shutil.rmtree(folder, ignore_errors=True)
 
 
-@pytest.fixture(autouse=True)
-def _free_memory_after_each_success(request: pytest.FixtureRequest) -> Iterator[None]:
-    """The stores of a whole tier would take gigabytes."""
-    num_failed = request.session.testsfailed
-    yield
-    folder = request.node.funcargs.get("tmp_path")
-    if folder and folder.is_relative_to(_MEMORY) and request.session.testsfailed == num_failed:
-        shutil.rmtree(folder, ignore_errors=True)
-        folder.mkdir(exist_ok=True)  # Otherwise pytest would give its name to another test.
-
-
 @pytest.fixture
 def disk_path() -> Iterator[Path]:
     """A temporary folder in ``TMPDIR``, for tests that depend on a real file system."""
