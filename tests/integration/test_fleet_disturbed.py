@@ -86,7 +86,6 @@ def assert_no_wait_names(fleet: Fleet, index: int, begin: float, end: float) -> 
     assert not named
 
 
-@pytest.mark.release
 def test_slow_learners_contribute_without_delaying_others(fleet: Fleet) -> None:
     """Learners at half and one twentieth of the speed do not slow the rounds down."""
     # One slow step can serve several rounds in a row, so contributions do not mark the steps.

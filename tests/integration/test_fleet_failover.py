@@ -9,7 +9,6 @@ import pytest
 from diloco_fleet.report.lineage import leaderships, lost_rounds
 from diloco_fleet.report.records import RunMetrics
 from tests.support.fleet.harness import Fleet, between, micro
-from tests.support.tiers import for_release
 
 pytestmark = pytest.mark.integration
 
@@ -70,7 +69,7 @@ def test_every_killed_leader_is_replaced_and_no_learner_waits(fleet: Fleet) -> N
         assert_trained_on(fleet, killed, first["time"])
 
 
-@pytest.mark.parametrize("fault", ["killed", *for_release("emptied", "frozen")])
+@pytest.mark.parametrize("fault", ["killed", "emptied", "frozen"])
 def test_redis_alone_failing_stops_nothing(fleet: Fleet, fault: str) -> None:
     ready(fleet)
     match fault:
@@ -125,7 +124,6 @@ def test_a_leader_hands_over_when_stopped(fleet: Fleet) -> None:
     fleet.wait_until(lambda: term_of(fleet) > term, "a leader of a later term")
 
 
-@pytest.mark.release
 def test_the_whole_fleet_killed_at_once_goes_on_from_its_stores(fleet: Fleet) -> None:
     """To its end; and after all that was done to it no round is lost or doubled."""
     ready(fleet)

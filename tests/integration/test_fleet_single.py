@@ -112,7 +112,6 @@ def small_disk(folder: Path, num_bytes: int) -> Iterator[None]:
         shutil.copytree(copy, folder, dirs_exist_ok=True)
 
 
-@pytest.mark.release
 def test_a_full_disk_stops_merging_alone_and_damages_nothing(fleet: Fleet) -> None:
     """The store reports DISK_FULL and retries, the learner keeps training, and merging resumes."""
     log = fleet.files.log_of("synchronizer")
@@ -160,7 +159,6 @@ def test_resume_with_a_conflicting_setting_changes_nothing(
     assert fleet.files.config.read_text() == before
 
 
-@pytest.mark.release
 @pytest.mark.fresh_processes  # A forked synchronizer may fail before the others handle signals.
 def test_a_damaged_store_without_snapshots_is_refused_and_left_alone(fleet: Fleet) -> None:
     """One flipped byte in the newest fragment: which file, what to do, and nothing is written."""
