@@ -387,9 +387,11 @@ class Supervisor:
         if not any(ended) or self.leader() is not None:
             self._leader_due = math.inf
         else:
-            # The survivor waits for ever for a peer whose store may have more rounds.
+            # The survivor would wait for ever, because its peer's store may have more rounds.
             self._leader_due = min(self._leader_due, now + self.bounds.takeover_s)
-        return max(ended, key=bool)[0] if all(ended) or now >= self._leader_due else None
+        if all(ended) or now >= self._leader_due:
+            return next(group[0] for group in ended if group)
+        return None
 
     def _check_progress(self, now: float) -> None:
         """Detects that the run is complete or cannot continue."""
