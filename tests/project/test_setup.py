@@ -217,3 +217,17 @@ def test_the_lock_is_complete_for_each_python(version):
     locked = select(x for x in write_lock.LOCK.read_text().splitlines() if not x.startswith("#"))
     for name in locked - {"torch"}:
         assert select(importlib.metadata.requires(name) or ()) <= locked, name
+
+
+@pytest.mark.parametrize(
+    ("name", "file", "label"),
+    [
+        ("grpcio", "probe_pb2_grpc.py", "GRPC_GENERATED_VERSION"),
+        ("protobuf", "probe_pb2.py", "Protobuf Python Version"),
+    ],
+)
+def test_the_lowest_allowed_version_can_import_the_generated_code(name, file, label):
+    [needed] = re.findall(rf"{label}\W+([\d.]+)", (ROOT / "decoupled_diloco/v1" / file).read_text())
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    [wanted] = (x for x in map(Requirement, project["dependencies"]) if x.name == name)
+    assert f">={needed}" in map(str, wanted.specifier)
