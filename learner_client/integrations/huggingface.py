@@ -165,14 +165,23 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
         if self._epoch_steps and self.learner.settings.data_mode == "shards":
             self.learner.record_epochs((self.learner.local_step + 1) / self._epoch_steps)
         if self.end_step(num_tokens, loss, is_last=state.global_step >= state.max_steps):
-            # Do what the Trainer does at max_steps.
-            control.should_training_stop = True
-            control.should_save |= args.save_strategy == "steps"
-            is_due = args.eval_strategy == "steps" and args.eval_delay <= state.global_step
-            # The Trainer evaluates before it saves, and SIGTERM leaves no time for both.
-            if is_due and self.learner.status.detail != "SIGTERM":
-                control.should_evaluate = True
+            self._ask_to_stop(args, state, control)
         self._loop.after_step()
+
+    def _ask_to_stop(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl
+    ) -> None:
+        """Asks for what the Trainer does at ``max_steps``."""
+        control.should_training_stop = True
+        control.should_save |= args.save_strategy == "steps"
+        is_due = args.eval_strategy == "steps" and args.eval_delay <= state.global_step
+        # The Trainer evaluates before it saves, and SIGTERM leaves no time for both.
+        if is_due and self.learner.status.detail != "SIGTERM":
+            control.should_evaluate = True
+
+    def _stop_between_steps(self, trainer: Any) -> None:
+        self._adopt_last()
+        self._ask_to_stop(trainer.args, trainer.state, trainer.control)
 
     def on_log(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
@@ -266,7 +275,7 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
         leased = self._leased
         loop = TrainerLoop(trainer, loader)
         if leased is not None:
-            loop = LeasedLoop(trainer, loader, leased, self._begin_epoch)
+            loop = LeasedLoop(trainer, loader, leased, self._begin_epoch, self._stop_between_steps)
             self.while_joined.enter_context(wrap_method(trainer, "_run_epoch", loop.run_epochs))
         self._loop = loop
         self._until_first_step = self.while_joined.enter_context(contextlib.ExitStack())

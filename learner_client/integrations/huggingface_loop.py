@@ -190,14 +190,21 @@ class LeasedLoop(TrainerLoop):
         loader: likewise.
         leased: gives the batches.
         on_epoch: called before an epoch's first step.
+        on_stop: gets the Trainer if a drain or the run's end arrives between two steps.
     """
 
     def __init__(
-        self, trainer: Any, loader: Any, leased: LeasedFeed, on_epoch: Callable[[], None]
+        self,
+        trainer: Any,
+        loader: Any,
+        leased: LeasedFeed,
+        on_epoch: Callable[[], None],
+        on_stop: Callable[[Any], None],
     ) -> None:
         super().__init__(trainer, loader)
         self._leased = leased
         self._on_epoch = on_epoch
+        self._on_stop = on_stop
         self._plan = self.read_count()
 
     def run_epochs(self, run_epoch: Callable[..., None], **arguments: Any) -> None:
@@ -206,6 +213,7 @@ class LeasedLoop(TrainerLoop):
         leased = self._leased
         self._planned_batches = arguments["steps_in_epoch"]
         arguments |= {"train_dataloader": leased, "num_update_steps_per_epoch": sys.maxsize}
+        first_step = trainer.state.global_step
         while not self._is_complete:
             if leased.begin_epoch():
                 self._batch = 0
@@ -217,6 +225,12 @@ class LeasedLoop(TrainerLoop):
                 break
             begin = trainer.callback_handler.on_epoch_begin
             trainer.control = begin(trainer.args, trainer.state, trainer.control)
+        has_trained = trainer.state.global_step > first_step
+        if has_trained and leased.is_stopped and not trainer.control.should_training_stop:
+            # No further step ends, at which the Trainer would evaluate and save by itself.
+            self._on_stop(trainer)
+            names = "model", "trial", "epoch", "ignore_keys_for_eval", "start_time"
+            trainer._maybe_log_save_evaluate(trainer._tr_loss, None, *map(arguments.get, names))
         trainer.control.should_training_stop = True
         trainer.state.max_steps = self._plan.limit
 

@@ -111,6 +111,22 @@ def test_hugging_face_saves_when_drained_and_a_latecomer_is_in_phase(serve, tmp_
     assert 2 * 5 <= late.fleet_steps - 1 <= 2 * late.learner.global_step  # H / P
 
 
+@pytest.mark.parametrize("last_step", [3, 8], ids=["within an epoch", "at its end"])
+def test_hugging_face_saves_when_drained_between_two_steps(serve, tmp_path, last_step):
+    run = serve(total_global_steps=10**6)
+    diloco = huggingface.DilocoCallback(address=run.address, learner_id="a")
+
+    def drain(state):
+        if state.global_step == last_step:
+            run.operator.drain("a", "test")
+            wait_for(lambda: diloco.learner.status.state == "draining")
+
+    trainer = hf_trainer(tmp_path, diloco, drain)
+    trainer.train()
+    assert trainer.state.global_step <= last_step + 1
+    assert (tmp_path / f"checkpoint-{trainer.state.global_step}").is_dir()
+
+
 def test_lightning_counts_accumulated_batches_of_leases_and_resumes(serve, tmp_path):
     run = serve(data_mode="leases", data_length=len(SAMPLES))
     diloco = lightning.DilocoCallback(address=run.address, learner_id="a", count_tokens=torch.numel)
