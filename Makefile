@@ -212,8 +212,9 @@ BOUNDS_TESTS := \
 	tests/integration/test_fleet_single.py
 BOUNDS_EXTRAS := $(addprefix tests/extras/test_extras_,callbacks.py export.py low_bit.py schedules.py state.py \
 	examples.py::test_an_example_needs_no_arguments examples.py::test_both_trackers_get_the_curves)
-# Libraries warn about each other's older or newer versions, which is not a failure of ours.
-BOUNDS_PYTEST := $(PYTEST) -m 'not release' -W ignore::DeprecationWarning -W ignore::UserWarning
+# Libraries warn about each other's versions, and Python about their syntax, which is not a failure of ours.
+BOUNDS_PYTEST := $(PYTEST) -m 'not release' \
+	$(addprefix -W ignore::,DeprecationWarning SyntaxWarning UserWarning)
 
 .PHONY: test-lowest test-newest
 test-lowest test-newest: test-%: $(STAMP)
