@@ -227,7 +227,7 @@ def test_the_lock_is_complete_for_each_python(version):
     ],
 )
 def test_the_lowest_allowed_version_can_import_the_generated_code(name, file, label):
-    [needed] = re.findall(rf"{label}\W+([\d.]+)", (ROOT / "decoupled_diloco/v1" / file).read_text())
+    needed = re.search(rf"{label}\W+([\d.]+)", (ROOT / "decoupled_diloco/v1" / file).read_text())[1]
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     [wanted] = (x for x in map(Requirement, project["dependencies"]) if x.name == name)
     assert f">={needed}" in map(str, wanted.specifier)
