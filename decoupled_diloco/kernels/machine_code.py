@@ -6,10 +6,12 @@ and must be writable, so an image could not carry it.
 
 import contextlib
 import ctypes
+import fcntl
 import hashlib
 import importlib
 import logging
 import os
+import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, Final
@@ -32,6 +34,8 @@ _SOURCES: Final = (
     "tiles.py",
 )
 _CHECKSUM_BYTES: Final = 32
+_LONGEST_WAIT_S: Final = 600.0
+"""On a crowded machine, the process that compiles gets only a small share of the cores."""
 
 _AVX2: Final = ("avx2", "bmi", "bmi2", "f16c", "fma", "lzcnt", "movbe")
 _AVX512: Final = (*_AVX2, "avx512bw", "avx512cd", "avx512dq", "avx512f", "avx512vl")
@@ -107,11 +111,42 @@ def _code_for(target: str) -> bytes:
         identity.update((_HERE / source).read_bytes())
     name = f"loops-{target}-{identity.hexdigest()[:16]}.bin"
     paths = [folder / name for folder in _cache_folders()]
+    if code := _read_cached(paths):
+        return code
+    # A fleet's processes start together, and would take minutes if each compiled for itself.
+    with _turn_to_compile():
+        return _read_cached(paths) or _compile_and_cache(target, paths)
+
+
+@contextlib.contextmanager
+def _turn_to_compile() -> Iterator[None]:
+    """Waits for any other process that compiles, unless it is stuck or there are no locks."""
+    deadline = time.monotonic() + _LONGEST_WAIT_S
+    with (_HERE / "loops.py").open("rb") as source:
+        while _is_locked_by_another(source.fileno()) and time.monotonic() < deadline:
+            time.sleep(0.1)
+        yield
+
+
+def _is_locked_by_another(descriptor: int) -> bool:
+    """Takes the lock if it is free."""
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except OSError as error:
+        return isinstance(error, BlockingIOError)
+    return False
+
+
+def _read_cached(paths: list[Path]) -> bytes | None:
     for path in paths:
         with contextlib.suppress(OSError):
             stored = path.read_bytes()
             if stored == _with_checksum(code := stored[_CHECKSUM_BYTES:]):
                 return code
+    return None
+
+
+def _compile_and_cache(target: str, paths: list[Path]) -> bytes:
     logger.info("compiling the kernels, which takes several seconds after an installation")
     code = _compile(target)
     for path in paths:

@@ -2,6 +2,8 @@
 
 import itertools
 import shutil
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import numpy as np
@@ -40,6 +42,23 @@ def test_a_filled_cache_serves_every_target(package, compiled):
     targets = list(machine_code._TARGETS)
     assert [machine_code._code_for(x).decode() for x in targets] == compiled == targets
     assert len(list(package.glob("__pycache__/*"))) == len(targets)
+
+
+def test_those_that_start_together_compile_once(package, compiled, monkeypatch):
+    all_have_missed = threading.Barrier(4, timeout=30)
+    take_turn = machine_code._turn_to_compile
+    monkeypatch.setattr(
+        machine_code, "_turn_to_compile", lambda: (all_have_missed.wait(), take_turn())[1]
+    )
+    with ThreadPoolExecutor(4) as pool:
+        assert list(pool.map(machine_code._code_for, ["target"] * 4)) == [b"target"] * 4
+    assert compiled == ["target"]
+
+
+def test_a_process_that_is_stuck_while_compiling_holds_up_no_other(package, compiled, monkeypatch):
+    monkeypatch.setattr(machine_code, "_LONGEST_WAIT_S", 0.01)
+    with machine_code._turn_to_compile():
+        assert machine_code._code_for("target") == b"target"
 
 
 @pytest.mark.parametrize("length", [0, 10, 32, -1])
