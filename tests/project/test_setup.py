@@ -28,6 +28,7 @@ def setup():
     spec = importlib.util.spec_from_file_location("setup_environment", path)
     module = importlib.util.module_from_spec(spec)
     spec.loader.exec_module(module)
+    module.PINNED_TORCH_PYTHON = sys.version_info[:2]  # whichever Python runs the tests
     return module
 
 
@@ -107,7 +108,6 @@ def test_uv_adds_the_libraries_of_the_torch_that_pip_has_chosen(setup, monkeypat
     calls = []
     for name in ("pip", "uv"):
         monkeypatch.setattr(setup, name, lambda _, *given, name=name: calls.append((name, *given)))
-    monkeypatch.setattr(setup, "PINNED_TORCH_PYTHON", sys.version_info[:2])
     setup.install_pinned(Path("python"), "cpu", "mine", has_uv=True)
     torch = "--constraint", str(setup.LOCK), "torch"
     assert calls == [

@@ -14,6 +14,13 @@ def payload_of(tensor: torch.Tensor) -> bytes:
     return safetensors.torch.save({"x": tensor})
 
 
+def is_storable(dtype: torch.dtype) -> bool:
+    try:
+        return bool(payload_of(torch.empty(1, dtype=dtype)))
+    except KeyError:
+        return False
+
+
 def arrays_of(payload: bytes):
     return BufferSet(global_step=0, payload=payload, digest=b"").float_arrays()
 
@@ -21,7 +28,8 @@ def arrays_of(payload: bytes):
 NAMES = (
     *("bool", "uint8", "int8", "uint16", "int16", "uint32", "int32", "uint64", "int64"),
     *("float16", "bfloat16", "float32", "float64", "complex64"),
-    *(name for name in dir(torch) if name.startswith("float8_")),
+    # A newer torch may have types that safetensors cannot store.
+    *(x for x in dir(torch) if x.startswith("float8_") and is_storable(getattr(torch, x))),
 )
 
 

@@ -287,9 +287,8 @@ def observe(recipe, learner, model, loaders):
         row["evaluated"] = [x[0].tolist() for x in itertools.islice(held_out, 2)]
     if recipe.saves and step in (3, 50):
         with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
-            row["saved"] = [
-                len(torch.jit.script(x).state_dict()) for x in (model, copy.deepcopy(model))
-            ]
+            compile_ = getattr(torch.jit, "script", lambda x: x)  # torch 2.16 has no TorchScript.
+            row["saved"] = [len(compile_(x).state_dict()) for x in (model, copy.deepcopy(model))]
     weights = nn.utils.parameters_to_vector(model.parameters()).detach()
     return row | {
         "attributes": attributes_of(model, loaders),

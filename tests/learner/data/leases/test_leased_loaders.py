@@ -166,6 +166,7 @@ def test_the_readme_script_imports_no_trainer_s_code(tmp_path):
     assert "learner_client.integrations.callback" not in modules
 
 
+@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")
 def test_drawing_in_a_worker_is_refused(hooked):
     learner, _ = hooked
 
