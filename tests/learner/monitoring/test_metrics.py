@@ -121,7 +121,7 @@ def test_time_without_the_synchronizer_is_counted_and_ends_with_it():
         assert first("online") == 0
         running.wait(lambda: Scrape(port)("offline_seconds_total") > 0.05)
         running.back()
-        running.wait(lambda: learner.status.online)
+        running.wait_until_reconnected(learner)
         back = Scrape(port)
         assert back("online") == 1
         assert back("offline_seconds_total") > first("offline_seconds_total")

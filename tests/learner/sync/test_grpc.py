@@ -65,8 +65,10 @@ def test_the_connection_comes_back_after_an_outage():
             learner.step(num_tokens=1)
             assert learner.status.state is State.TRAINING
             running.back()
-            running.wait(lambda: sum(step.num_steps for step in service.steps) == 2)
-            running.wait(lambda: learner.status.online)
+            running.wait_until_reconnected(learner)
+            # A stream that was closed again may have lost a report, which the next clock covers.
+            learner.step(num_tokens=1)
+            running.wait(lambda: 3 in [step.clock.own_step for step in service.steps])
             running.wait(lambda: service.heartbeats > 1)
 
 

@@ -213,9 +213,7 @@ def test_a_training_learner_reports_a_tls_failure_and_keeps_training(
         running.away()
         running.security = good
         running.back()
-        running.wait(lambda: learner.status.online, PATIENCE_S)
-        # The two connections return at different times. A report stream that opens between them
-        # is closed again and may lose a report, so the leader relies on the next one's clock.
+        running.wait_until_reconnected(learner, PATIENCE_S)
         learner.step(num_tokens=1)
         running.wait(lambda: 2 in [x.clock.own_step for x in running.service.steps])
 
@@ -272,7 +270,7 @@ def test_a_new_authority_is_taken_up_without_a_restart(tmp_path: Path) -> None:
         running.wait(lambda: learner.status.reason == Reason.TLS_FAILED, PATIENCE_S)
         old.ca.write_bytes(old.ca.read_bytes() + new.ca.read_bytes())
         old.write(new.pair(Role.LEARNER, NAME), f"learner-{NAME}")
-        running.wait(lambda: learner.status.online, PATIENCE_S)
+        running.wait_until_reconnected(learner, PATIENCE_S)
         pull(running, learner, 1)
 
 

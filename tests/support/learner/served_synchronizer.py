@@ -13,6 +13,7 @@ from benchmarks.harness.polling import until
 from decoupled_diloco.rpc.channel import add_port, server_options
 from decoupled_diloco.security.credentials import PLAINTEXT, Security
 from decoupled_diloco.v1 import admin_pb2_grpc, synchronizer_pb2, synchronizer_pb2_grpc
+from learner_client import Learner
 from tests.support.learner.scripted_synchronizer import ScriptedSynchronizer
 from tests.support.run_settings import run_settings
 
@@ -52,7 +53,18 @@ class Served:
 
     def back(self) -> None:
         """Starts a server on the same port."""
+        self.service.wires.clear()
         asyncio.run_coroutine_threadsafe(self._start(self.address), self.loop).result(20)
+
+    def wait_until_reconnected(self, learner: Learner, timeout_s: float = 20.0) -> None:
+        """Waits until a learner is online for good after `back`.
+
+        Its two connections return at different times. In between, one stream may bring it online,
+        and the other's refusal ends both.
+        """
+        wires = self.service.wires
+        self.wait(lambda: {"report", "watch"} <= {x.split()[0] for x in wires}, timeout_s)
+        self.wait(lambda: learner.status.online, timeout_s)
 
     async def _start(self, address: str) -> None:
         self._server = grpc.aio.server(options=server_options())
