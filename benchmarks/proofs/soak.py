@@ -12,7 +12,7 @@ import sys
 import tempfile
 import time
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Sequence
 from contextlib import ExitStack
 from dataclasses import replace
 from itertools import pairwise
@@ -45,12 +45,6 @@ from synchronizer_server.store.stored_settings import newest_record
 
 _SCRIPT: Final = (sys.executable, train.__file__)
 _SHAPE: Final = {"learners": 3, "sites": 2, "shards": 2}
-SETTINGS: Final[Mapping[str, Mapping[str, object]]] = {
-    "run": {"snapshot_every": 100, "data_mode": "leases", "total_tokens": "1B"},
-    "fleet": {"pace": 0.6, "evaluate_command": f"{shlex.join(_SCRIPT)} evaluate"},
-}
-_VALUES: Final = {**_SHAPE, **SETTINGS["run"], **SETTINGS["fleet"], "device": "cpu"}
-FLAGS: Final = ("--standby", *(f"--{x.replace('_', '-')}={value}" for x, value in _VALUES.items()))
 _SAMPLE_S: Final = 5.0
 _MAX_GAP_SHARE: Final = 0.1
 """The largest part of a run that may lack an evaluation."""
@@ -71,9 +65,25 @@ _ACCUSATIONS: Final = frozenset(
 """Warnings that a learner trains wrongly. No fault of the soak makes one do so."""
 
 
-def fleet_tables() -> str:
-    """Returns the part of a scenario that describes the same fleet as `FLAGS`."""
-    tables = {"fleet": {**_SHAPE, "standby": True}} | {f"fleet.{x}": SETTINGS[x] for x in SETTINGS}
+def fleet_settings(pace: float) -> dict[str, dict[str, object]]:
+    """Returns the settings of both fleets, by section. ``pace`` is the shortest step in seconds."""
+    return {
+        "run": {"snapshot_every": 100, "data_mode": "leases", "total_tokens": "1B"},
+        "fleet": {"pace": pace, "evaluate_command": f"{shlex.join(_SCRIPT)} evaluate"},
+    }
+
+
+def fleet_flags(pace: float) -> list[str]:
+    """Returns the flags with which `diloco run` starts the twin."""
+    settings = fleet_settings(pace)
+    values = {**_SHAPE, **settings["run"], **settings["fleet"], "device": "cpu"}
+    return ["--standby", *(f"--{x.replace('_', '-')}={value}" for x, value in values.items())]
+
+
+def fleet_tables(pace: float) -> str:
+    """Returns the part of a scenario that describes the same fleet as `fleet_flags`."""
+    tables = {"fleet": {**_SHAPE, "standby": True}}
+    tables |= {f"fleet.{name}": table for name, table in fleet_settings(pace).items()}
     return "".join(
         f"[{name}]\n" + "".join(f"{key} = {toml_value(x)}\n" for key, x in table.items())
         for name, table in tables.items()
@@ -81,18 +91,17 @@ def fleet_tables() -> str:
 
 
 class Fleet:
-    """One fleet, and what has been seen of it. With a scenario, it ends when that is over."""
+    """One fleet, and what has been seen of it. ``command`` makes `diloco` start it in ``root``."""
 
-    def __init__(self, stack: ExitStack, root: Path, scenario: Path | None = None) -> None:
+    def __init__(self, stack: ExitStack, root: Path, command: Sequence[str]) -> None:
         self.name = root.name
         self.files = RunFiles(root)
         self._logs = root.with_name(f"{root.name}-samples")
         self._logs.mkdir()
-        command = ["run", f"--run-dir={root}", *FLAGS]
-        if scenario is not None:
-            command = ["chaos", "run", str(scenario), f"--out={root}"]
         self.process = start_fleet(stack, [*command, "--", *_SCRIPT, str(self._logs)], root)
         self.samples: list[usage.Usage] = []
+        # Waiting for an evaluation ends a broken set-up now, and not after the hour.
+        wait_while_running([self.process], self.evaluations)
 
     def sample(self, *, by_process: bool) -> None:
         """Measures the present usage."""
@@ -245,6 +254,13 @@ def judge_warnings(fleet: Fleet) -> dict[str, bool]:
     show_default=True,
     help="Mean seconds between two faults.",
 )
+@click.option(
+    "--pace",
+    type=click.FloatRange(0.1, 3),
+    default=0.6,
+    show_default=True,
+    help="Shortest inner step, seconds. Raise it if the two fleets fill the machine.",
+)
 @click.option("--seed", default=0, show_default=True, help="Chooses the faults and their times.")
 @click.option(
     "--only", multiple=True, type=click.Choice(KINDS), help="Draws only this kind of fault."
@@ -253,22 +269,27 @@ def judge_warnings(fleet: Fleet) -> dict[str, bool]:
     "--keep", type=click.Path(path_type=Path), help="A new folder for both runs and their samples."
 )
 def main(
-    minutes: float, every_s: float, seed: int, only: tuple[str, ...], keep: Path | None
+    *,
+    minutes: float,
+    every_s: float,
+    pace: float,
+    seed: int,
+    only: Sequence[str],
+    keep: Path | None,
 ) -> None:
     """Runs the proof. Exits with 1 if a claim does not hold."""
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    flags = " ".join(x for x in FLAGS if not x.startswith("--evaluate-command"))
+    flags = " ".join(x for x in fleet_flags(pace) if not x.startswith("--evaluate-command"))
     print(f"{minutes:g} minutes with a fault every {every_s:g} s: diloco run {flags}\n")
     with ExitStack() as stack:
         folder = (keep or Path(stack.enter_context(tempfile.TemporaryDirectory()))).resolve()
         folder.mkdir(parents=True, exist_ok=True)
         scenario = folder / "soak.toml"
-        scenario.write_text(scenario_text(60 * minutes, every_s, seed, only) + fleet_tables())
-        out = folder / "disturbed"
-        disturbed, calm = fleets = Fleet(stack, out, scenario), Fleet(stack, folder / "undisturbed")
-        processes = [x.process for x in fleets]
-        # Waiting for an evaluation ends a broken set-up now, and not after the hour.
-        wait_while_running(processes, lambda: all(x.evaluations() for x in fleets))
+        scenario.write_text(scenario_text(60 * minutes, every_s, seed, only) + fleet_tables(pace))
+        out, twin = folder / "disturbed", folder / "undisturbed"
+        # The fleets start in turn, because starting one takes a whole slow machine.
+        calm = Fleet(stack, twin, ["run", f"--run-dir={twin}", *fleet_flags(pace)])
+        disturbed = Fleet(stack, out, ["chaos", "run", str(scenario), f"--out={out}"])
         observe(disturbed, calm)
         if not (out / "chaos.md").exists():
             why = f"the experiment has no result\n{disturbed.process.describe()}"

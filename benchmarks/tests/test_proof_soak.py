@@ -8,7 +8,7 @@ import pytest
 from grpc._cython import cygrpc
 
 from benchmarks.cost.counters import allocated_memory
-from benchmarks.proofs.soak import SETTINGS, fleet_tables
+from benchmarks.proofs.soak import fleet_settings, fleet_tables
 from benchmarks.soak.faults import FAULTS, scenario_text
 from benchmarks.soak.samples import Audit, audit, read_logs
 from benchmarks.soak.usage import growing
@@ -31,10 +31,10 @@ def test_every_minute_has_one_fault_and_every_fault_has_its_turn(tmp_path):
 
 
 def test_the_disturbed_fleet_can_have_every_fault_and_has_the_settings_of_its_twin(tmp_path):
-    (tmp_path / "soak.toml").write_text(scenario_text(3600, 60, seed=1) + fleet_tables())
+    (tmp_path / "soak.toml").write_text(scenario_text(3600, 60, seed=1) + fleet_tables(0.6))
     scenario = load_scenario(str(tmp_path / "soak.toml"))
     refuse_impossible(ProcessInjector(scenario, tmp_path, {}, print, command=["a"]), scenario)
-    assert scenario.fleet.settings == SETTINGS
+    assert scenario.fleet.settings == fleet_settings(0.6)
 
 
 @pytest.mark.parametrize(
