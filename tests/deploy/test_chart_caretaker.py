@@ -20,7 +20,7 @@ from tests.support.deploy.chart_values import (
     WITHOUT_CARETAKER,
 )
 from tests.support.deploy.manifests import containers, environment, find, matches, of_kind, pods
-from tests.support.deploy.namespace import Namespace
+from tests.support.deploy.namespace import STALE_CACHE, Namespace
 
 pytestmark = pytest.mark.integration
 
@@ -443,6 +443,22 @@ def test_the_record_names_the_first_settings_and_the_script_that_trained_last(in
     assert observe("first", (5, "running")) == ("first", "first", False)
     assert observe("second", (5, "running"), (9, "complete")) == ("second", "first", True)
     assert observe("third", (9, "starting"), (9, "complete")) == ("second", "first", True)
+
+
+def test_a_pod_that_changes_after_the_listing_is_tended_at_once(install):
+    release = install()
+    lost = release.place(evicted())
+    release.changes = [{"type": "MODIFIED", "object": copy.deepcopy(lost)}]
+    del lost["metadata"]["deletionTimestamp"]
+    release.work()
+    assert "pods/a-0" not in release.resources
+
+
+def test_a_watch_that_the_server_ends_with_an_error_is_a_failure(install):
+    release = install()
+    release.changes = [STALE_CACHE]
+    with pytest.raises(OSError, match="Too large resource version"):
+        release.work()
 
 
 def test_the_chores_use_every_right_of_the_role(install):

@@ -97,9 +97,15 @@ class Api:
 
     def watch(self, path: str, **query: str) -> Iterator[Object]:
         """Yields all resources of a list, and then each one that changes for some seconds."""
-        asked = urlencode({"watch": "true", "timeoutSeconds": _WATCH_S, **query})
+        # A watch could begin with the list, but Kubernetes 1.34 refuses that on an older etcd.
+        listed = self.get(path, **query)
+        yield from listed["items"]
+        since = {"resourceVersion": listed["metadata"]["resourceVersion"]}
+        asked = urlencode({"watch": "true", "timeoutSeconds": _WATCH_S, **since, **query})
         with self._request("GET", f"{path}?{asked}", timeout_s=_WATCH_S + _TIMEOUT_S) as response:
             for event in map(json.loads, response):
+                if event["type"] == "ERROR":
+                    raise OSError(f"the watch of {path} ended: {event['object']['message']}")
                 if event["type"] in {"ADDED", "MODIFIED"}:
                     yield event["object"]
 

@@ -20,6 +20,8 @@ from tests.support.deploy.manifests import Resource, of_kind
 _PREFIX = "/api/v1/namespaces/diloco/"
 _PLURALS = {"Secret": "secrets", "PersistentVolumeClaim": "persistentvolumeclaims"}
 _APPLY = "application/apply-patch+yaml"
+STALE_CACHE = {"type": "ERROR", "object": {"message": "Timeout: Too large resource version"}}
+"""How Kubernetes 1.34 on etcd 3.4 ends a watch that names no version, while nothing changes."""
 
 
 class RefusalError(Exception):
@@ -34,6 +36,7 @@ class Namespace:
         used: the verbs and kinds that the Role has allowed.
         forbidden: the requests that it has refused.
         num_writes: the requests that have changed something.
+        changes: the events that a watch yields.
     """
 
     def __init__(self, release: list[Resource]) -> None:
@@ -41,6 +44,7 @@ class Namespace:
         self.used: set[tuple[str, str]] = set()
         self.forbidden: list[tuple[str, str]] = []
         self.num_writes = 0
+        self.changes: list[Resource] = []
         self._numbers = itertools.count()
         self.apply(release)
 
@@ -73,9 +77,10 @@ class Namespace:
         path, query = parts.path.removeprefix(_PREFIX), dict(parse_qsl(parts.query))
         if "/" not in path:
             self._authorize("watch" if "watch" in query else "list", path)
+            if "watch" in query:
+                return self.changes if query.get("resourceVersion") == "1" else [STALE_CACHE]
             items = [x for x in self._of(path) if _is_selected(x, query)]
-            events = [{"type": "ADDED", "object": x} for x in items]
-            return events if "watch" in query else [{"items": items}]
+            return [{"metadata": {"resourceVersion": "1"}, "items": items}]
         self._authorize(method.lower(), path)
         if kind == _APPLY and path not in self.resources:
             self._authorize("create", path)
