@@ -286,7 +286,8 @@ def main(
         folder.mkdir(parents=True, exist_ok=True)
         scenario = folder / "soak.toml"
         scenario.write_text(scenario_text(60 * minutes, every_s, seed, only) + fleet_tables(pace))
-        out, twin = folder / "disturbed", folder / "undisturbed"
+        out = folder / "disturbed"
+        twin = folder / "undisturbed"
         # The fleets start in turn, because starting one takes a whole slow machine.
         calm = Fleet(stack, twin, ["run", f"--run-dir={twin}", *fleet_flags(pace)])
         disturbed = Fleet(stack, out, ["chaos", "run", str(scenario), f"--out={out}"])
