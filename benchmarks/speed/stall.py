@@ -8,7 +8,7 @@ from collections import Counter
 from contextlib import AbstractContextManager, ExitStack
 from multiprocessing.connection import Connection
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 from unittest import mock
 
 import click
@@ -27,7 +27,9 @@ from decoupled_diloco.rpc.channel import tune_allocator
 from diloco_fleet.chaos.network.proxy import Proxies
 from diloco_fleet.report.text import markdown_table
 from learner_client import Learner, ModuleParameters
-from learner_client.model.handles import HostCapture
+
+if TYPE_CHECKING:  # The release imports this module too, and keeps the class elsewhere.
+    from learner_client.model.handles import HostCapture
 
 MATRICES: Final = 96
 WARM_UP_STEPS: Final = 2
