@@ -58,7 +58,7 @@ def memory_needed(size: int, fragments: int) -> float:
 
     The shards hold 12.5 bytes per parameter and the island 6. The rounds in flight add buffers.
     """
-    return 2.2e9 + size * (18.5 + 120 / fragments)
+    return 3.4e9 + size * (18.5 + 120 / fragments)
 
 
 def idle_torch_bytes() -> int:
@@ -274,7 +274,7 @@ def judge(
 @click.option(
     "--fragments",
     type=click.IntRange(8, 96),
-    default=48,
+    default=96,
     show_default=True,
     help="More fragments make smaller rounds, which need less memory.",
 )
