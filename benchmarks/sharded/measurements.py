@@ -57,6 +57,8 @@ class Case(NamedTuple):
     def start(self, stack: ExitStack, places: Sequence[Place]) -> Fleet:
         """Starts its servers."""
         flags = [*run_flags(self.job()), f"--num-fragments={self.num_fragments}"]
+        # A run's first snapshot would fall into the few measured syncs, and dominate their costs.
+        flags.append("--snapshot-every=0")
         return Fleet(stack, places, flags, synchronizer_of(self.job()))
 
     def planned(self) -> Planned:

@@ -24,7 +24,7 @@ PROCESS_BYTES: Final = 300 * 10**6
 """Memory of a process that does not depend on the model."""
 
 SPARE_BYTES: Final = 1.0
-"""Freed memory that a process keeps for reuse."""
+"""The least freed memory that a process keeps for reuse."""
 
 MATRIX_COPIES: Final = 4
 """Of the largest matrix: its parts as they arrive, the whole, the squares, and the result."""
@@ -60,11 +60,12 @@ def entry_bytes(run: RunSettings) -> float:
 def memory_bytes(run: RunSettings) -> float:
     """Returns the usual peak memory of a process that holds state, without `PROCESS_BYTES`."""
     update = wire_bytes(run.codec_down)
-    pushes = run.num_learners * _held_push_bytes(run)
-    of_round = (pushes + entry_bytes(run) + state_bytes(run) + update) / run.num_fragments
-    work_vectors = OuterOptimizer.named(run.outer_optimizer).work_vectors
-    of_round += work_vectors * FP32_BYTES / run.num_fragments
-    return state_bytes(run) + _retained_bytes(run) + run.overlap * of_round + SPARE_BYTES
+    pushes = run.num_learners * _held_push_bytes(run) / run.num_fragments
+    of_round = pushes + (entry_bytes(run) + state_bytes(run) + update) / run.num_fragments
+    work = OuterOptimizer.named(run.outer_optimizer).work_vectors * FP32_BYTES / run.num_fragments
+    # A busy hub already holds the next round's pushes, and keeps the last round's memory for reuse.
+    in_flight = run.overlap * (of_round + work) + pushes
+    return state_bytes(run) + _retained_bytes(run) + in_flight + max(of_round, SPARE_BYTES)
 
 
 def shares(layout: Layout, num_shards: int) -> list[tuple[int, int]]:

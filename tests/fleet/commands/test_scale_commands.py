@@ -113,7 +113,7 @@ def test_the_plan_reads_the_run_file_of_a_new_project(diloco) -> None:
 def test_reliable_chips_are_not_split_into_learners(diloco, tmp_path) -> None:
     text = diloco("plan --chips 8 --params 1B --duration 1h --png plan.png --recipe classic")
     assert "num_learners = 1, quorum = 1, sync_interval = 24" in text
-    assert "18.0 GB" in text, "8 learners in bf16: 0.3 GB and 17.67 bytes per parameter"
+    assert "19.0 GB" in text, "8 learners in bf16: 0.3 GB and 18.67 bytes per parameter"
     assert "iB" not in text, "both tables use decimal units"
     assert (tmp_path / "plan.png").read_bytes().startswith(b"\x89PNG")
 
@@ -298,13 +298,13 @@ def test_the_plan_sizes_the_relays_and_the_link_of_a_site(diloco) -> None:
 def test_the_plan_sizes_the_shards_of_a_chosen_run(diloco, params) -> None:
     flags = f"--params {params} --step 4 --shard-memory 16GB --shard-link 5Gbit"
     sizing = json.loads(diloco(f"{SIZED} {flags} --json"))["sizing"]
-    assert (sizing["num_shards"], sizing["shards_needed"]["link"]) == (8, 3)
+    assert (sizing["num_shards"], sizing["shards_needed"]["link"]) == (9, 3)
     leader, shard, total = sizing["synchronizer"], sizing["shard"], sizing["total"]
-    assert 12 * 7e9 / 8 < shard["memory_bytes"] <= 16e9
-    assert shard["in_bits_per_s"] == shard["out_bits_per_s"] == pytest.approx(16 * 7e9 / 96)
+    assert 12 * 7e9 / 9 < shard["memory_bytes"] <= 16e9
+    assert shard["in_bits_per_s"] == shard["out_bits_per_s"] == pytest.approx(16 * 7e9 / 108)
     assert (leader["memory_bytes"], leader["disk_bytes"]) == (300e6, 0)
     assert sizing["shared_snapshot_bytes"] == 3 * 12 * 7e9
-    assert total["cores"] == leader["cores"] + 8 * shard["cores"]
+    assert total["cores"] == leader["cores"] + 9 * shard["cores"]
 
 
 @pytest.mark.parametrize(

@@ -42,7 +42,7 @@ def test_bandwidth_is_compared_with_the_runs_traffic(way, changes, shortest_s, s
 
 @pytest.mark.parametrize(
     ("memory_gb", "disk_gb", "status"),
-    [(17.2, 41, "fail"), (17.4, 42, "warn"), (25.9, 95, "warn"), (26, 96, "ok")],
+    [(17.6, 41, "fail"), (17.7, 42, "warn"), (26.4, 95, "warn"), (26.5, 96, "ok")],
 )
 def test_free_space_is_compared_with_the_model_size(
     tmp_path, monkeypatch, memory_gb, disk_gb, status
@@ -72,7 +72,8 @@ def test_shards_divide_the_needs_and_leave_their_synchronizer_the_snapshots():
     shard, leader = (
         x(paper_settings(), 4) for x in (machine.shard_footprint, machine.synchronizer_footprint)
     )
-    assert (shard.memory, shard.disk, shard.disk_with_snapshots) == (17 / 4, 41 / 4, 41 / 4)
+    assert shard.memory == pytest.approx(17.33 / 4, abs=0.01)
+    assert (shard.disk, shard.disk_with_snapshots) == (41 / 4, 41 / 4)
     assert (leader.memory, leader.disk, leader.disk_with_snapshots) == (0, 0, 2 * 12)
 
 

@@ -76,7 +76,7 @@ def test_only_less_than_the_least_is_refused(verdict, own, changes, outcome):
 
 
 def test_one_error_gives_both_shortages(verdict):
-    assert numbers(verdict((8, 10))[1]) == [1_235_746_816, 8, 15.4, 21.3, 10, 14.8, 50.4, 6]
+    assert numbers(verdict((8, 10))[1]) == [1_235_746_816, 8, 15.4, 21.7, 10, 14.8, 50.4, 6]
 
 
 @pytest.mark.parametrize("space", [(5, 99), (1, 99), (8, 3), (None, 2)])

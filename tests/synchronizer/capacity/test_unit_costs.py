@@ -7,6 +7,9 @@ from statistics import median
 import pytest
 
 from decoupled_diloco.outer import OuterOptimizer
+from decoupled_diloco.recipes import FINETUNE
+from decoupled_diloco.settings import RunSettings
+from diloco_fleet.planning.chart_values import MARGIN
 from synchronizer_server.capacity import costs
 from tests.support.run_settings import paper_settings
 
@@ -67,3 +70,14 @@ def test_costs_grow_with_the_codec_and_the_learners(cost):
     by_codec = [cost(run_in(x, num_learners=16)) for x in ("int4", "int8", "auto", "fp32")]
     assert by_codec == sorted(set(by_codec))
     assert cost(run_in("int4+zstd", num_learners=16)) == by_codec[0] > cost(run_in("int4")) > 0
+
+
+@pytest.mark.parametrize(
+    ("millions", "num_fragments", "num_learners", "peak_mb"),
+    [(108.6, 12, 2, 2145), (108.6, 12, 24, 3065), (108.6, 3, 8, 4032), (54.5, 3, 8, 2245)],
+)
+def test_a_pods_limit_covers_a_busy_hub(millions, num_fragments, num_learners, peak_mb):
+    """Each peak is the highest that we saw while light clients pushed without a pause."""
+    run = RunSettings.from_recipe(FINETUNE, num_fragments=num_fragments, num_learners=num_learners)
+    usual_mb = costs.PROCESS_BYTES / 1e6 + millions * costs.memory_bytes(run)
+    assert usual_mb / 1.1 < peak_mb < 0.95 * MARGIN * usual_mb
