@@ -47,10 +47,18 @@ def test_tables_compare_the_busiest_ranks():
 
 
 def test_the_planner_has_the_published_costs():
-    seen = json.loads((FOLDERS["bench"] / "island.json").read_text())[OURS]
+    seen = json.loads((FOLDERS["bench"] / "island-xeon.json").read_text())[OURS]
     for key, alone, exchange in zip(("memory", "cpu"), ALONE, EXCHANGE, strict=True):
         one, many = (statistics.median(busiest(seen[str(x)], key)) for x in (1, RANKS))
         assert (alone, (alone + exchange) / RANKS) == pytest.approx((one, many), rel=0.05)
+
+
+def test_the_planner_covers_the_latest_costs():
+    seen = json.loads((FOLDERS["bench"] / "island.json").read_text())[OURS]
+    for key, alone, exchange in zip(("memory", "cpu"), ALONE, EXCHANGE, strict=True):
+        one, many = (statistics.median(busiest(seen[str(x)], key)) for x in (1, RANKS))
+        assert one < 1.05 * alone
+        assert many < 1.05 * (alone + exchange) / RANKS
 
 
 @pytest.mark.release

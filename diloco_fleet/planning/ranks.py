@@ -32,7 +32,7 @@ class UnitCost(NamedTuple):
 
 
 ALONE: Final = UnitCost(memory_bytes=6.0, cpu_ns=6.2)
-"""A learner of one rank in `make bench-island`, which uses `MEASURED_RUN`.
+"""A learner of one rank in `make bench-island` on a 2 GHz Xeon, with `MEASURED_RUN`.
 
 The memory is rounded up to the published copy, plus a copy and an update for each round in flight.
 """
