@@ -16,6 +16,9 @@ from decoupled_diloco.v1.synchronizer_pb2 import ReportRequest, ReportResponse
 from learner_client import Learner
 from learner_client.transport.grpc import GrpcTransport
 
+_PATIENCE_S = 0.2
+"""The round of a declined pull may need more than one further step, which training would supply."""
+
 
 class Member:
     """A worker that stays joined until its process exits."""
@@ -44,6 +47,10 @@ class Stepper:
     def __init__(self) -> None:
         self._pulls = threading.Semaphore(0)
         self._newest_pulled = 0
+        self._learner: Learner | None = None
+        self._num_declined = 0
+        self._owed: set[int] = set()
+        """The rounds whose latest pull was declined. Later rounds may be pulled before them."""
 
     def connect(self, address: str) -> GrpcTransport:
         """Opens the default transport, with its pulls counted. Pass this to the `Learner`."""
@@ -51,6 +58,13 @@ class Stepper:
 
     def on_pull(self, global_step: int) -> None:
         """Records a pull that the learner has answered or declined."""
+        declined = self._learner.status.declined if self._learner else {}
+        if (num_declined := sum(declined.values())) > self._num_declined:
+            self._owed.add(global_step)
+            print(f"declined by round {global_step}: {declined}", file=sys.stderr)
+        else:
+            self._owed.discard(global_step)
+        self._num_declined = num_declined
         self._newest_pulled = max(self._newest_pulled, global_step)
         self._pulls.release()
 
@@ -67,22 +81,24 @@ class Stepper:
         fragments = learner.settings.num_fragments
         last = learner.global_step + fragments
         still_s = 0.0
-        declined = learner.status.declined
-        was_declined = False
+        self._learner = learner
         # A round whose pull was declined pulls again, and that takes another step.
-        while self._newest_pulled < last or was_declined:
-            still_s += seconds_of(lambda: learner.step(num_tokens=1))
-            if not self.wait_for_pull(LIMIT_S):
-                raise TimeoutError(f"a step was not pulled: {learner.status}")
-            before = declined
-            declined = learner.status.declined
-            if was_declined := declined != before:
-                print(f"declined by round {self._newest_pulled}: {declined}", file=sys.stderr)
+        while self._newest_pulled < last or self._owed:
+            still_s += self._step_until_pulled(learner, _PATIENCE_S if self._owed else LIMIT_S)
         # Only the writing of the last updates is standstill, not the wait for them.
         before_s = time.thread_time()
         if not learner.wait_synced(LIMIT_S, global_step=last):
             raise TimeoutError(f"global step {last} was not published: {learner.status}")
         return still_s + time.thread_time() - before_s
+
+    def _step_until_pulled(self, learner: Learner, patience_s: float) -> float:
+        """Steps again after each ``patience_s`` without a pull; returns the seconds in `step`."""
+        still_s = 0.0
+        for _ in range(round(LIMIT_S / patience_s)):
+            still_s += seconds_of(lambda: learner.step(num_tokens=1))
+            if self.wait_for_pull(patience_s):
+                return still_s
+        raise TimeoutError(f"a step was not pulled: {learner.status}")
 
 
 class _CountingTransport(GrpcTransport):

@@ -211,7 +211,7 @@ def test_the_bound_of_int2_separates_all_workers_from_one_fewer(count):
     assert (cosine >= worker.LEAST_COSINE_OF_INT2) == (count == 4)
 
 
-@pytest.mark.parametrize("pulls", [(1, 2, 3), (1, 2, 2, 3), (1, 2, 3, 3)])
+@pytest.mark.parametrize("pulls", [(1, 2, 3), (1, 2, 2, 3), (1, 2, 3, 3), (1, 2, 3, 2)])
 def test_a_declined_pull_is_made_up_for_with_another_step(pulls):
     stepper, left = Stepper(), list(pulls)
     learner = Mock(global_step=0, settings=Mock(num_fragments=3), status=Mock(declined={}))
@@ -224,3 +224,17 @@ def test_a_declined_pull_is_made_up_for_with_another_step(pulls):
     learner.step = step
     stepper.merge_every_fragment(learner)
     assert not left
+
+
+def test_a_learner_steps_on_if_the_step_after_a_declined_pull_is_not_pulled():
+    stepper, pulls = Stepper(), [1, None, 1]
+    learner = Mock(global_step=0, settings=Mock(num_fragments=1), status=Mock(declined={}))
+
+    def step(num_tokens):
+        learner.status.declined = {"NOT_READY": 1}
+        if pulled := pulls.pop(0):
+            stepper.on_pull(pulled)
+
+    learner.step = step
+    stepper.merge_every_fragment(learner)
+    assert not pulls
