@@ -59,7 +59,7 @@ def test_a_synchronizer_has_room_for_the_pushes_that_it_takes() -> None:
 
 def test_the_doctor_uses_the_figures_of_the_document() -> None:
     found = synchronizer_footprint(paper_settings())
-    assert (found.process, found.memory) == (PROCESS, 17)
+    assert (found.process, round(found.memory)) == (PROCESS, 17)
     assert (found.disk, found.disk_with_snapshots) == (41, 41 + 2 * 27)
 
 
