@@ -97,7 +97,7 @@ class SnapshotDirectory:
         # restore that preceded it.
         valid: list[SnapshotName] = []
         for name in reversed(ours):
-            if not any(_is_discarded(name, origins[later]) for later in valid):
+            if not any(is_discarded(name, origins[later]) for later in valid):
                 valid.append(name)
         ours.sort(key=lambda name: name in valid)
         for part in (parts[name] for name in ours[:-keep]):
@@ -108,8 +108,8 @@ class SnapshotDirectory:
                     part.parent.rmdir()
 
 
-def _is_discarded(name: SnapshotName, run: Origin) -> bool:
-    """Whether a run's last restore went back past a snapshot."""
+def is_discarded(name: SnapshotName, run: Origin) -> bool:
+    """Whether a run's last restore went back past the round that a snapshot's name denotes."""
     if not run.restored_snapshot:
         return False
     return name > SnapshotName.parse(run.restored_snapshot) and name.term < run.restored_term

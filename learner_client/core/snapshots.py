@@ -13,7 +13,8 @@ class SnapshotMarks:
     update after the cut.
 
     A restore or a failover may have discarded rounds that the model still holds. The capture
-    therefore waits until the leader has confirmed or replaced every version of an earlier term.
+    therefore waits until the leader has confirmed or replaced every version of an earlier term, or
+    until an update after the cut arrives.
 
     Attributes:
         term: the term of the cuts.

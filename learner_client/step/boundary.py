@@ -93,8 +93,8 @@ class Boundary:
         """Counts the step, writes pending updates into the model and copies the fragments due next.
 
         If a snapshot is due, the learner checkpoint is captured after the updates up to its cut and
-        before any later update. That capture is postponed while the model may hold a round that a
-        restore or a failover has discarded.
+        before any later update. Until such an update arrives, the capture is postponed while the
+        model may hold a round that a restore or a failover has discarded.
 
         Args:
             num_tokens: tokens of the step.
@@ -128,7 +128,7 @@ class Boundary:
         if self._exchange.is_void(progress):
             self._discard_progress()
         is_captured = False
-        if name is not None and snapshots.are_confirmed(self._exchange.core.versions):
+        if name is not None and self._states.may_capture(is_last_chance=bool(beyond)):
             is_captured = self._states.capture_at(SnapshotCut(name=name, num_tokens=num_tokens))
         if beyond:
             self.write(beyond)

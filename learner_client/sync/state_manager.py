@@ -47,7 +47,12 @@ from learner_client.checkpoint.periodic import PeriodicWriter, ended_before_firs
 from learner_client.checkpoint.rank_files import checkpoint_id_of
 from learner_client.checkpoint.registry import Extent, Registry, num_steps_in
 from learner_client.checkpoint.saved_state import ResumePoint, SnapshotCut
-from learner_client.checkpoint.snapshots import DonatingError, SnapshotDirectory, SnapshotExchange
+from learner_client.checkpoint.snapshots import (
+    DonatingError,
+    SnapshotDirectory,
+    SnapshotExchange,
+    is_discarded,
+)
 from learner_client.checkpoint.training_state import TrainingState
 from learner_client.config.settings import RECOVER_MODES
 from learner_client.core.origin import Origin
@@ -402,6 +407,20 @@ class StateManager:
         self._origin_of_state = origin
         if self._writer is not None:
             self._writer.make_due()  # The checkpoint on disk is from discarded rounds too.
+
+    def may_capture(self, *, is_last_chance: bool) -> bool:
+        """Whether the model's versions may go into a snapshot.
+
+        A new leader confirms only the versions that are its newest, so it may never confirm those
+        of a learner whose step has outlasted the failover. At the last chance, only rounds that a
+        restore has discarded therefore keep the learner out. One that a failover has lost is
+        replaced when the checkpoint is loaded, as it is in any other checkpoint.
+        """
+        versions = self._exchange.core.versions
+        if not is_last_chance:
+            return self.snapshots.are_confirmed(versions)
+        rounds = (SnapshotName(x.term, x.global_step) for x in versions.values())
+        return not any(is_discarded(x, self._exchange.grant.origin) for x in rounds)
 
     def capture_at(self, cut: SnapshotCut) -> bool:
         """Copies the state at a snapshot's cut. Returns whether there is a checkpoint to write."""

@@ -11,6 +11,7 @@ from benchmarks.harness.polling import until
 from decoupled_diloco.errors import UsageError
 from decoupled_diloco.storage.snapshots import SnapshotName, part_name
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
+from decoupled_diloco.v1 import types_pb2
 from learner_client import Learner
 from learner_client.checkpoint.outline import json_tensor
 from learner_client.checkpoint.saved_state import ResumePoint, saved_state_from
@@ -149,6 +150,39 @@ async def test_a_capture_waits_until_a_new_leader_has_confirmed_or_replaced_each
         await until(lambda: learner._session.states.snapshots.recorded == 4)
     saved = saved_state_from(load_training_state(part(tmp_path, 4, term=2)).learner)
     assert saved.versions == {p: version for p, (version, _) in service.published.items()}
+
+
+@pytest.mark.parametrize(("restored", "is_kept"), [("", True), ("1.1", True), ("1.0", False)])
+async def test_a_step_that_outlasts_a_failover_and_the_cut_ends_in_a_checkpoint(
+    tmp_path: Path, restored: str, is_kept: bool
+) -> None:
+    """The new leader never confirms the model's round 1, which only a restore to 1.0 discards."""
+    service, model = ScriptedSynchronizer(make_settings()), make_model()
+    async with with_snapshots(service, model, tmp_path) as learner:
+        exchange = learner._session.exchange
+        change = torch.ones_like(service.published[1][1])
+        service.publish(1, 1, change)
+        await until(lambda: learner.status.num_updates == 4 + 1)
+        await reported_snapshot(service, model, learner)
+        held = exchange.core.versions
+        service.publish(1, 5, change)
+        await until(lambda: learner.status.num_updates == 4 + 2)
+
+        service.origin = types_pb2.RunOrigin(restored_snapshot=restored, restored_term=2)
+        service.restart()
+        await until(lambda: len(service.watches) == 2 and exchange.is_caught_up)
+        service.snapshot = 8
+        service.publish(1, 9, change)
+        await until(lambda: learner.status.num_updates == 4 + 3)
+        train(model)
+        learner.step(num_tokens=5)
+        await until(lambda: learner._session.states.snapshots.recorded or service.parts_missing)
+    assert bool(service.parts_missing) != is_kept
+    if is_kept:
+        saved = saved_state_from(load_training_state(part(tmp_path, 8, term=2)).learner)
+        assert saved.versions == held
+    else:
+        assert parts_in(tmp_path) == []
 
 
 async def test_a_snapshot_that_ends_before_the_boundary_is_not_captured(tmp_path: Path) -> None:

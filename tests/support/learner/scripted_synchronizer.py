@@ -59,6 +59,7 @@ class ScriptedSynchronizer(
     hold_watches_until: asyncio.Event | None = None
     answer_pushes_with: Reason | None = None
     snapshot: int = 0
+    origin: types_pb2.RunOrigin | None = None
     published: dict[int, tuple[Version, torch.Tensor]] = field(default_factory=dict)
     joins: list[synchronizer_pb2.JoinRequest] = field(default_factory=list)
     watches: list[synchronizer_pb2.WatchRequest] = field(default_factory=list)
@@ -185,6 +186,7 @@ class ScriptedSynchronizer(
             seed=not self.published and len(self._seeds) == 0,
             shard=0,
             local_step=request.clock.own_step,
+            origin=self.origin,
             clock=self.clock(),
         )
 
