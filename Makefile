@@ -42,7 +42,7 @@ PROOFS := $(sort determinism failover fuzz lasting pretraining scripts simulatio
 	$(filter-out %/__init__.py,$(wildcard benchmarks/proofs/*.py)))))
 EXPERIMENTS = $(subst _,-,$(basename $(notdir $(shell grep -l __main__ benchmarks/paper/*.py))))
 BENCHMARKS = $(basename $(notdir $(shell grep -l __main__ benchmarks/speed/*.py)))
-RELEASE_PARTS := test-release-suite test-release-integrations test-services test-trainers test-jax \
+RELEASE_PARTS := test-release-suite test-release-integrations test-services test-trainers test-jax test-chart \
 	test-lowest test-newest test-lowest-torch test-newest-python \
 	storm load fuzz docs test-slurm test-containers test-k8s
 PROTOS := $(wildcard protos/decoupled_diloco/v1/*.proto)

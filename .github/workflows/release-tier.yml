@@ -25,6 +25,7 @@ jobs:
           - test-services
           - test-trainers
           - test-jax
+          - test-chart
           - test-lowest
           - test-newest
           - test-lowest-torch

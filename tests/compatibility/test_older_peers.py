@@ -42,6 +42,7 @@ def test_a_learner_ends_with_the_remedy(sources, hub, learner, tmp_path):
             )
 
 
+@pytest.mark.release
 def test_the_standby_of_a_mixed_pair_logs_the_remedy(sources, tmp_path):
     run = prepare(sources["released"], tmp_path)
     with contextlib.ExitStack() as stack:
@@ -54,6 +55,7 @@ def test_the_standby_of_a_mixed_pair_logs_the_remedy(sources, tmp_path):
         )
 
 
+@pytest.mark.release
 def test_a_leader_names_its_older_shard(sources, tmp_path):
     leader, page, *shards = (f"127.0.0.1:{port}" for port in free_ports(0, 0, 0, 0))
     with contextlib.ExitStack() as stack:

@@ -140,6 +140,9 @@ def extract_released(release: str, folder: Path) -> Source:
     """
     if release in releases_from(FIRST_WITH_RECIPES):
         extract(folder, RELEASES[release], also=("setup.py", "README.md", "LICENSE"))
+        # This gives the same bits, and compiles several times faster.
+        setup = folder / "setup.py"
+        setup.write_text(setup.read_text().replace('"-O3"', '"-O1"'))
         command = [sys.executable, "setup.py", "--quiet", "build_ext", "--inplace"]
         subprocess.run(command, cwd=folder, check=True)
     else:

@@ -19,10 +19,9 @@ SCRIPT = str(Path(__file__).with_name("divided_script.py"))
     "case",
     [
         "huggingface stream 1",
-        "lightning common 1",
         *for_release("huggingface common 1", "lightning stream 1", "huggingface own 1"),
         *for_release("lightning own 1", "huggingface stream 2", "lightning common 2"),
-        *for_release("huggingface common 2"),
+        *for_release("huggingface common 2", "lightning common 1"),
     ],
 )
 def test_two_sites_share_the_scripts_passes_and_end_with_one_model(case, tmp_path):

@@ -33,7 +33,7 @@ def readme_commands(folder: Path, *prefixes: str) -> str:
 
 @pytest.mark.integration
 def test_the_readme_script_trains_under_diloco_run_and_is_exported(tmp_path):
-    printed = run_shell(readme_commands(tmp_path, "diloco run", "diloco export"), tmp_path)
+    printed = run_shell(readme_commands(tmp_path, "diloco run --name", "diloco export"), tmp_path)
     run = tmp_path / "runs/first"
     report = json.loads((run / "report.json").read_text())
     assert (report["outcome"], report["rounds"], report["restarts"]) == ("complete", 60, 0)
@@ -45,6 +45,17 @@ def test_the_readme_script_trains_under_diloco_run_and_is_exported(tmp_path):
     text = torch.tensor(list(Path(torch.__file__).read_bytes())).unfold(0, 9, 1)
     is_right = model(text[:, :8]).argmax(1) == text[:, 8]
     assert is_right.sum() > text[:, 8].bincount().max(), "better than the most frequent byte"
+
+
+@pytest.mark.release
+def test_two_copies_of_the_readme_script_merge_each_sample_once(tmp_path):
+    printed = run_shell(readme_commands(tmp_path, "diloco run --learners"), tmp_path)
+    [path] = tmp_path.glob("runs/*/report.json")
+    report = json.loads(path.read_text())
+    assert (report["outcome"], report["restarts"]) == ("complete", 0)
+    assert report["training_loss_last"] < report["training_loss_first"]
+    num_samples = Path(torch.__file__).stat().st_size - 8
+    assert f"{num_samples:,} merged, 0 open; 0 merged twice, 0 skipped" in printed
 
 
 @pytest.mark.release

@@ -108,6 +108,11 @@ def test_the_chart_is_tested_with_both_pinned_versions_of_helm(run_ci, tmp_path)
     assert "/helm-4." in (tmp_path / "test-fleets.helm").read_text()
 
 
+def test_the_release_tier_tests_the_chart_with_the_older_helm(run_ci, tmp_path):
+    assert run_ci("--release", "test-chart")[0] == 0
+    assert "/helm-3." in (tmp_path / "test-chart.helm").read_text()
+
+
 @pytest.mark.parametrize(("failing", "code"), [("", 0), ("storm", 1)])
 def test_a_part_of_the_release_tier_runs_alone(run_ci, failing, code):
     assert run_ci("--release", "storm", failing=failing) == (code, ["environment", "storm"])

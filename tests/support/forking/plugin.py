@@ -3,11 +3,37 @@
 import sys
 
 import pytest
+from xdist.scheduler import LoadFileScheduling
 
 from tests.support.forking.client import ForkClient
+from tests.support.tiers import selected_tier
 
 _CLIENT = pytest.StashKey[ForkClient]()
 _FRESH_MARKERS = ("fresh_processes", "release")
+_SHARING_SERVERS = (
+    (
+        "tests/learner/island/",
+        "tests/learner/sync/test_frozen_pushes.py",
+        "tests/learner/test_other_threads.py",
+        "tests/compatibility/test_released_islands.py",
+        "tests/compatibility/test_released_states.py",
+    ),
+    ("tests/compatibility/",),
+)
+"""Files that need further fork servers: one for each rank's hash seed, or those for releases."""
+
+
+class _ServerScheduling(LoadFileScheduling):
+    """Gives files that share servers to one worker, because each worker starts its own."""
+
+    def _split_scope(self, nodeid: str) -> str:
+        shared = (paths[0] for paths in _SHARING_SERVERS if nodeid.startswith(paths))
+        return next(shared, super()._split_scope(nodeid))
+
+
+@pytest.hookimpl(optionalhook=True)
+def pytest_xdist_make_scheduler(config: pytest.Config, log: object) -> LoadFileScheduling | None:
+    return _ServerScheduling(config, log) if selected_tier(config) == "integration" else None
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
