@@ -9,12 +9,13 @@ from typing import Any
 
 import pytest
 
-from tests.support.fleet.harness import Fleet, diloco
+from tests.support.fleet.harness import Fleet, diloco, small
 
 pytestmark = pytest.mark.integration
 
 GLOBAL_STEPS = 64
-SYNC_INTERVAL = 8
+SYNC_INTERVAL = 16
+"""Two inner steps per round. With one, every delay of a round on a busy machine would stretch H."""
 KEYS = (
     *("evaluation_loss_before", "evaluation_loss_after", "tokens", "rounds", "rounds_lost"),
     *("goodput", "uptime", "participation", "measured_h", "contributors_histogram"),
@@ -35,6 +36,7 @@ def fleet(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Fleet]:
         folder,
         *("--learners", "4", "--global-steps", str(GLOBAL_STEPS), "--pace", "0.25"),
         *("--data", str(folder / "own"), "--evaluate-every", "1000"),
+        settings=small().replace("sync_interval = 8", f"sync_interval = {SYNC_INTERVAL}"),
     )
     try:
         assert fleet.wait() == 0, fleet.text()
