@@ -109,7 +109,7 @@ class SnapshotDirectory:
 
 
 def is_discarded(name: SnapshotName, run: Origin) -> bool:
-    """Whether a run's last restore went back past the round that a snapshot's name denotes."""
+    """Whether a run's last restore has discarded a snapshot, or the round of the same name."""
     if not run.restored_snapshot:
         return False
     return name > SnapshotName.parse(run.restored_snapshot) and name.term < run.restored_term

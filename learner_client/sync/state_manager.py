@@ -411,10 +411,10 @@ class StateManager:
     def may_capture(self, *, is_last_chance: bool) -> bool:
         """Whether the model's versions may go into a snapshot.
 
-        A new leader confirms only the versions that are its newest, so it may never confirm those
-        of a learner whose step has outlasted the failover. At the last chance, only rounds that a
-        restore has discarded therefore keep the learner out. One that a failover has lost is
-        replaced when the checkpoint is loaded, as it is in any other checkpoint.
+        A new leader confirms only its newest versions, so a learner whose step has outlasted the
+        failover might wait forever. The last chance comes when an update after the cut is about to
+        be applied. The learner then stays out only if a restore has discarded one of its rounds. A
+        round that was lost in a failover is replaced when the checkpoint is loaded.
         """
         versions = self._exchange.core.versions
         if not is_last_chance:
