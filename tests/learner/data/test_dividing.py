@@ -1,5 +1,6 @@
 """Sites read ordinary loaders through ``batches``, with no option. The run's model is the judge."""
 
+import itertools
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
@@ -48,19 +49,31 @@ class Site:
         self._options = {"address": fleet.address, "learner_id": name, "tokens_per_step": 1}
         self._options |= options
 
-    def run(self, make_loader, *, epochs=None, num_steps=None, on_join=lambda: None):
+    def run(self, make_loader, *, epochs=None, on_join=lambda: None):
         with Learner(self.model, self._optimizer, **self._options) as learner:
             on_join()
-            for step, (samples,) in enumerate(learner.batches(make_loader(learner), epochs=epochs)):
-                if step == num_steps:
-                    learner.close("killed")
-                    break
-                self._optimizer.zero_grad()
-                sum(weights[samples].sum() for weights in self.model).backward()
-                self._optimizer.step()
-                self.seen += samples.tolist()
+            for (samples,) in learner.batches(make_loader(learner), epochs=epochs):
+                self._train(samples)
                 learner.wait_synced(0.05, global_step=learner.local_step // 4)  # or it outruns them
         return self
+
+    def run_until_killed(self, loader, num_rounds):
+        """Waits for a new round after every four steps, however slow the leader is."""
+        with Learner(self.model, self._optimizer, **self._options) as learner:
+            batches = iter(learner.batches(loader))
+            for _ in range(num_rounds):
+                next_round = learner.global_step + 1
+                for (samples,) in itertools.islice(batches, 4):
+                    self._train(samples)
+                assert learner.wait_synced(30, global_step=next_round)
+            learner.close("killed")
+        return self
+
+    def _train(self, samples):
+        self._optimizer.zero_grad()
+        sum(weights[samples].sum() for weights in self.model).backward()
+        self._optimizer.step()
+        self.seen += samples.tolist()
 
 
 def short_run(num_learners, **length):
@@ -205,10 +218,14 @@ def test_a_drained_site_delivers_all_its_steps_before_it_leaves():
 @pytest.mark.parametrize("length", [LENGTH, LENGTH + 40])
 def test_a_restart_continues_the_data_even_if_it_has_grown(length):
     with run_of_passes(1) as fleet:
-        first = Site(fleet, "a").run(SHARED["shuffled"], num_steps=40)
+        first = Site(fleet, "a").run_until_killed(shuffled(rows()), num_rounds=10)
+        # Rounds follow the clock, so only the model can say how many of these short steps it has.
+        kept = merged(fleet)
         second = Site(fleet, "a").run(lambda _: shuffled(rows(0, length)))
         assert merged(fleet) == set(range(length))
-    assert len(first.seen + second.seen) - length <= 16 * BATCH_SIZE
+    assert set() < kept <= set(first.seen)
+    assert kept.isdisjoint(second.seen)
+    assert len(set(second.seen)) == len(second.seen)
 
 
 def test_a_loader_is_divided_whatever_automatic_says():
