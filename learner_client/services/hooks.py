@@ -1,5 +1,6 @@
 """Hooks the script's optimizer, so that each of its steps ends an inner step."""
 
+import sys
 from collections.abc import Callable, Sequence
 
 import torch
@@ -11,6 +12,16 @@ from decoupled_diloco.errors import conflict, invalid
 from learner_client.model.inner_state import InnerState, OptimizerState
 from learner_client.model.optimizers import hookable_layers
 from learner_client.model.weight_copies import WeightCopiesAdapter
+
+
+def uncompiled(hook: Callable[..., None]) -> Callable[..., None]:
+    """Keeps ``torch.compile`` from tracing an optimizer's hook.
+
+    Importing the compiler takes seconds. Every optimizer of torch has done so by now, but the
+    built-in trainer's has not, and is never compiled.
+    """
+    disable: Callable[..., Callable[..., None]] = torch.compiler.disable
+    return disable(hook) if "torch._dynamo" in sys.modules else hook
 
 
 class StepHooks:
@@ -92,7 +103,6 @@ class StepHooks:
                 self._stepping = None
                 step(self._tokens() if callable(self._tokens) else self._tokens)
 
-        uncompiled: Callable[..., Callable[..., None]] = torch.compiler.disable
         for layer in self._layers:
             self._handles.append(layer.register_step_pre_hook(uncompiled(before)))
             self._handles.append(layer.register_step_post_hook(uncompiled(after)))

@@ -24,7 +24,6 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-import torch
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler, OneCycleLR
 
@@ -34,6 +33,7 @@ from learner_client.checkpoint.schedulers import apply_rates, parts_of, plain_sc
 from learner_client.data.record import EncodedPosition, Record
 from learner_client.model.devices import is_capturing
 from learner_client.model.optimizers import hookable_layers
+from learner_client.services.hooks import uncompiled
 from learner_client.services.passes import Passes
 from learner_client.services.schedule_driver import (
     ScheduleDriver,
@@ -143,7 +143,6 @@ class OwnSchedule:
         if previous and not self._is_stage:
             self._previous = _Record(**previous)
         stored.pop(_KEY, None)
-        uncompiled: Callable[..., Callable[..., None]] = torch.compiler.disable
         for layer in (layer for each in self._optimizers for layer in hookable_layers(each)):
             self._hooks.enter_context(layer.register_step_pre_hook(uncompiled(self._prepare)))
 

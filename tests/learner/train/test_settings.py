@@ -175,13 +175,20 @@ def test_the_optimizer_is_adamw_bit_for_bit() -> None:
 
 _STEP = """
 import sys, torch
+from learner_client import Learner, OptimizerState
 from learner_client.train.optimizer import build_optimizer
 from learner_client.train.settings import TrainSettings
+from tests.support.learner.published_kit import synchronizer
 model = torch.nn.Linear(2, 2)
 optimizer = build_optimizer(model, TrainSettings())
-optimizer.zero_grad(set_to_none=True)
-model(torch.ones(2)).sum().backward()
-optimizer.step()
+options = {"learner_id": "a", "inner_state": OptimizerState(model, optimizer)}
+with synchronizer(num_learners=1) as fleet, Learner(model, address=fleet.address, **options) as learner:
+    while learner.global_step < 2:
+        optimizer.zero_grad(set_to_none=True)
+        model(torch.rand(2)).sum().backward()
+        optimizer.step()
+        learner.step(num_tokens=1)
+        learner.wait_synced(0.05, global_step=2)
 assert "torch._dynamo" not in sys.modules
 """
 
