@@ -139,8 +139,10 @@ ENV LD_LIBRARY_PATH=/usr/local/nvidia/lib64 \
     PATH=${PATH}:/usr/local/nvidia/bin \
     NVIDIA_DRIVER_CAPABILITIES=compute,utility
 RUN --mount=type=bind,from=wheel,source=/dist,target=/dist \
+    --mount=type=bind,from=synchronizer,source=/opt/diloco,target=/compiled \
     pip --python /opt/diloco/bin/python install --quiet --no-deps --no-index --no-cache-dir /dist/*.whl \
- && python -c 'from decoupled_diloco.kernels.machine_code import fill_cache; fill_cache()'
+ && cd /compiled \
+ && cp --parents lib/*/site-packages/decoupled_diloco/kernels/__pycache__/loops-*.bin /opt/diloco
 USER 10001:10001
 ARG VERSION
 ARG REVISION
