@@ -13,8 +13,11 @@ from typing import Any
 
 import pytest
 import yaml
+from click.testing import CliRunner
 
 from benchmarks.harness import polling
+from decoupled_diloco.errors import DilocoError
+from diloco_fleet.commands.status import command as status_command
 from diloco_fleet.local.plan import free_ports
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -74,6 +77,11 @@ class ComposeFleet:
         """The compose project."""
         return self.environ[_PROJECT]
 
+    @property
+    def address(self) -> str:
+        """The synchronizers' published ports."""
+        return ",".join(f"127.0.0.1:{port}" for port in self.ports)
+
     def compose(self, *arguments: str, overlay: str = "", check: bool = True) -> str:
         """A command of compose, with the overlays of compose/ that ``overlay`` lists by spaces."""
         files = [COMPOSE / f"{name}.yaml" for name in ("compose", *overlay.split()) if overlay]
@@ -82,8 +90,7 @@ class ComposeFleet:
 
     def diloco(self, *arguments: str, check: bool = True) -> str:
         """The `diloco` command on this machine, against the published ports."""
-        address = ",".join(f"127.0.0.1:{port}" for port in self.ports)
-        command = (sys.executable, "-m", "diloco_fleet.cli", *arguments, "--address", address)
+        command = (sys.executable, "-m", "diloco_fleet.cli", *arguments, "--address", self.address)
         return run(*command, check=check, environ=os.environ | {_PROJECT: self.project})
 
     def strike(self, scenario: str, folder: Path, *flags: str) -> dict[str, Any]:
@@ -98,10 +105,13 @@ class ComposeFleet:
 
     def status(self) -> dict[str, Any] | None:
         """The output of `diloco status`; None while no synchronizer answers."""
+        # Tests poll this, and a new process for each call would take a core from the fleet.
+        runner = CliRunner(env={_PROJECT: self.project}, catch_exceptions=False)
         try:
-            seen = json.loads(self.diloco("status", "--json"))
-        except AssertionError, ValueError:
+            result = runner.invoke(status_command, ["--json", "--address", self.address])
+        except DilocoError:
             return None
+        seen = json.loads(result.stdout)
         return seen if seen["status"] is not None else None
 
     def page(self, path: str) -> str:

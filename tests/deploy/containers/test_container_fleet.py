@@ -110,10 +110,10 @@ def test_redis_is_reached_by_synchronizers_alone(fleet: ComposeFleet) -> None:
 def test_the_standby_leads_once_the_leader_is_killed_and_the_old_one_comes_back(
     fleet: ComposeFleet,
 ) -> None:
-    wait_for(fleet.in_sync, "the standby is in sync")
     service, term = wait_for(fleet.leader, "a leader")
     other = {"synchronizer": "standby", "standby": "synchronizer"}[service]
     container = fleet.container(service)
+    wait_for(fleet.in_sync, "the standby is in sync")
     # The engine does not restart a container that it killed, so the other one must lead.
     run("docker", "kill", container)
 
