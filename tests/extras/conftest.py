@@ -1,6 +1,7 @@
 """Tests of integrations, with the real libraries: `make test-integrations`."""
 
 import contextlib
+import multiprocessing
 import os
 
 import pytest
@@ -21,9 +22,17 @@ with contextlib.suppress(ModuleNotFoundError):
     import torchao.prototype.mx_formats  # noqa: F401
 
 
+# A loader's worker imports the file of its test, and each would spend seconds on these libraries.
+multiprocessing.set_forkserver_preload(
+    ["torch", "datasets", "tests.extras.trainers", "synchronizer_server.server"]
+)
+
+
 @pytest.fixture
-def serve(tmp_path):
+def serve(tmp_path, fork_client):
     """Starts a real synchronizer; its run has no end unless the settings give one."""
+    if fork_client:
+        fork_client.start_server()
     with contextlib.ExitStack() as stack:
 
         def start(**settings) -> Run:

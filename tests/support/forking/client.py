@@ -65,6 +65,11 @@ class ForkClient:
         """Turns forking on or off for the processes that are started from now on."""
         subprocess._fork_exec = self._fork_exec if enabled else _real_fork_exec
 
+    def start_server(self) -> None:
+        """Starts this environment's server early, so that commands without torch use it too."""
+        with self._lock:
+            self._server_for(os.environ)
+
     def close(self) -> None:
         """Ends the servers. Forked programs keep running."""
         self.set_enabled(False)

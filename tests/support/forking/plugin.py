@@ -19,8 +19,15 @@ _SHARING_SERVERS = (
         "tests/compatibility/test_released_states.py",
     ),
     ("tests/compatibility/",),
+    (
+        "tests/learner/data/test_position.py",
+        "tests/learner/data/test_source_meter.py",
+        "tests/learner/data/leases/test_leased_loaders.py",
+        "tests/learner/services/test_loader_workers.py",
+        "tests/learner/checkpoint/test_restarts.py",
+    ),
 )
-"""Files that need further fork servers: one for each rank's hash seed, or those for releases."""
+"""Files that need further fork servers: for each rank's hash seed, for releases, or for loaders."""
 
 
 class _ServerScheduling(LoadFileScheduling):
@@ -33,7 +40,8 @@ class _ServerScheduling(LoadFileScheduling):
 
 @pytest.hookimpl(optionalhook=True)
 def pytest_xdist_make_scheduler(config: pytest.Config, log: object) -> LoadFileScheduling | None:
-    return _ServerScheduling(config, log) if selected_tier(config) == "integration" else None
+    is_forking = selected_tier(config) in ("fast", "integration")
+    return _ServerScheduling(config, log) if is_forking else None
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
