@@ -19,7 +19,7 @@ def fleet(tmp_path_factory):
     return fleet
 
 
-@pytest.mark.integration
+@pytest.mark.release
 def test_remedies_change_no_bit_of_an_undisturbed_run(fleet):
     guarded, plain = fleet.fork(), fleet.fork(is_guarded=False)
     for fork in (guarded, plain):

@@ -117,7 +117,7 @@ def test_a_quantile_is_a_value_that_was_there() -> None:
     assert quantile([], 0.5) == 0.0
 
 
-@pytest.mark.integration
+@pytest.mark.release
 @pytest.mark.asyncio
 async def test_learners_go_with_and_without_a_word_and_come_back_while_rounds_go_on() -> None:
     """The same code as in the proof, against a synchronizer in this process."""

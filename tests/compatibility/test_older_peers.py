@@ -25,10 +25,8 @@ def failure_of(source, run, *command) -> str:
     return process.output()
 
 
-@pytest.mark.parametrize(
-    ("hub", "learner"),
-    [pytest.param("today", "released", marks=pytest.mark.release), ("released", "today")],
-)
+@pytest.mark.release
+@pytest.mark.parametrize(("hub", "learner"), [("today", "released"), ("released", "today")])
 def test_a_learner_ends_with_the_remedy(sources, hub, learner, tmp_path):
     run = prepare(sources[hub], tmp_path)
     with stored.serving(sources[hub], run) as (address, _):

@@ -16,11 +16,16 @@ pytestmark = pytest.mark.integration
 
 
 @pytest.mark.parametrize(
-    "is_scaled_out",
-    [False, pytest.param(True, marks=pytest.mark.release)],
-    ids=["plain", "shards and a relay"],
+    ("is_scaled_out", "is_replayed"),
+    [
+        pytest.param(False, False, id="plain"),
+        pytest.param(False, True, id="replayed", marks=pytest.mark.release),
+        pytest.param(True, True, id="shards and a relay", marks=pytest.mark.release),
+    ],
 )
-def test_fleet_upgrades_process_by_process_without_losing_a_round(sources, is_scaled_out, tmp_path):
+def test_fleet_upgrades_process_by_process_without_losing_a_round(
+    sources, is_scaled_out, is_replayed, tmp_path
+):
     released = sources["released"]
     settings = DEFAULT_RECIPE.replace(f"steps = {GLOBAL_STEPS}", "steps = 0")
     run = prepare(released, tmp_path, settings.replace("quorum = 2", "quorum = 1"))
@@ -75,5 +80,5 @@ def test_fleet_upgrades_process_by_process_without_losing_a_round(sources, is_sc
         assert kept["outer_optimizer"] == begun["outer_optimizer"]
         # A released leader would skip it beside a shard that does not send its flags.
         assert not any(x.round.skips_flattening for x in Tape(fleet.files.store_of(index) / "tape"))
-    # Today's code reproduces every inner step and every merge of all five terms.
-    assert "bit-identical" in TODAY.run("diloco_fleet.cli", "replay", ".", folder=run)
+    if is_replayed:  # Today's code reproduces every inner step and every merge of all five terms.
+        assert "bit-identical" in TODAY.run("diloco_fleet.cli", "replay", ".", folder=run)

@@ -22,6 +22,7 @@ from learner_client.integrations.loading import ShardedStream
 from learner_client.sync.state_manager import StateManager
 from tests.extras.running import assert_same, python
 from tests.extras.trainers import QUIET, Module, Padded, hf_trainer, local, pl_trainer
+from tests.support.tiers import for_release
 
 pytestmark = QUIET
 
@@ -346,7 +347,7 @@ SCRIPTS = {
 }
 
 
-@pytest.mark.parametrize("library", SCRIPTS)
+@pytest.mark.parametrize("library", ["huggingface", *for_release("lightning")])
 def test_sigterm_leaves_the_fleet_and_ends_the_process_as_terminated(library, serve, tmp_path):
     """The callback has no arguments and reads only the environment."""
     run = serve()

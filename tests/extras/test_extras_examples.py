@@ -126,9 +126,8 @@ def test_hand_made_tensor_parallelism_shares_a_run_with_the_whole_model(serve, m
         assert 0 < row.loss < LEARNED
 
 
-@pytest.mark.parametrize(
-    "name", ["stateful_loader", pytest.param("streaming_text", marks=pytest.mark.release)]
-)
+@pytest.mark.release
+@pytest.mark.parametrize("name", ["stateful_loader", "streaming_text"])
 def test_an_example_needs_no_arguments(name, capfd):
     pythons([EXAMPLES / f"{name}.py"])
     (loss,) = re.findall(r"global step 40, training loss ([\d.]+)", capfd.readouterr().out)

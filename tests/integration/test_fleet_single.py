@@ -159,9 +159,11 @@ def test_resume_with_a_conflicting_setting_changes_nothing(
     assert fleet.files.config.read_text() == before
 
 
+@pytest.mark.release
 @pytest.mark.fresh_processes  # A forked synchronizer may fail before the others handle signals.
 def test_a_damaged_store_without_snapshots_is_refused_and_left_alone(fleet: Fleet) -> None:
     """One flipped byte in the newest fragment: which file, what to do, and nothing is written."""
+    assert fleet.wait() == 0, fleet.text()
     shutil.rmtree(fleet.files.snapshots)
     for record in sorted(fleet.files.store.glob("group-000/term-*/round-*.json"))[:-1]:
         record.unlink()

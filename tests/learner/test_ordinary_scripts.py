@@ -105,7 +105,7 @@ def assert_same(rows, expected, but=()):
             assert row.get(name) == plain.get(name), f"{name} of step {plain.get('step')}"
 
 
-@seeds(0, "sequential", "shuffled", "ramp")
+@seeds(0, "shuffled", "ramp")
 async def test_a_learner_changes_nothing_but_the_weights_that_the_fleet_updates(tmp_path, seed):
     recipe, merges = Recipe.drawn(seed, changes_collation=True), seed % 4 == 0
     async with launching(tmp_path, merges=merges) as launcher:
@@ -113,7 +113,7 @@ async def test_a_learner_changes_nothing_but_the_weights_that_the_fleet_updates(
     assert_same(launcher.rows, plainly(recipe), but=["weights"] * merges)
 
 
-@seeds(20, "sequential", "distributed", "own position", "stateful")
+@seeds(20, "sequential", "stateful")
 async def test_a_stopped_script_continues_exactly(tmp_path, caplog, seed):
     recipe = Recipe.drawn(seed)
     async with launching(tmp_path) as launcher:

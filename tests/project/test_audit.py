@@ -151,6 +151,7 @@ def test_a_package_without_a_reason_fails_the_audit(
     assert "NO REASON" in (tmp_path / "packages.txt").read_text()
 
 
+@pytest.mark.release
 def test_advisories_are_asked_for_where_a_database_answers_and_decide_the_exit_code(
     audit: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -54,7 +54,12 @@ def diloco_without_torch(folder, *arguments):
 @pytest.mark.parametrize(
     ("arguments", "code", "text"),
     [
-        (["prepare", "--run-dir=run", "--key-file=key"], 0, "is prepared"),
+        pytest.param(
+            ["prepare", "--run-dir=run", "--key-file=key"],
+            0,
+            "is prepared",
+            marks=pytest.mark.release,
+        ),
         (["doctor", "--role=synchronizer", "--address=127.0.0.1:1"], 75, "one more process needs"),
     ],
 )

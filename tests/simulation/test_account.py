@@ -17,11 +17,10 @@ from tests.support.marked_fleet import (
     samples_in_model,
     warnings_of,
 )
-from tests.support.tiers import for_release
 
 
-@pytest.mark.integration
-@pytest.mark.parametrize("seed", [1, *for_release(*range(2, 25))])
+@pytest.mark.release
+@pytest.mark.parametrize("seed", range(1, 25))
 def test_reported_shares_match_the_model_through_kills_and_a_failover(seed):
     rng = random.Random(seed)
     sites = [

@@ -11,6 +11,7 @@ from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1.admin_pb2_grpc import AdminServiceStub
 from tests.simulation.harness.loop import Process
 from tests.simulation.simulation_scenarios import FOREVER_S, directed_fleet
+from tests.support.tiers import for_release
 
 TIMEOUTS = ("lease_timeout_s", "heartbeat_interval_s", "heartbeat_timeout_s")
 
@@ -36,7 +37,7 @@ def term_of(fleet):
     return fleet.lease_store.data.term
 
 
-@pytest.mark.parametrize("fault", [cut_from_sites, fill_disk, hang_disk])
+@pytest.mark.parametrize("fault", [hang_disk, *for_release(cut_from_sites, fill_disk)])
 def test_the_lead_passes_as_quickly_the_fourth_time_as_the_first(fault):
     with default_fleet() as fleet:
         for _ in range(4):

@@ -18,7 +18,6 @@ from tests.support.marked_fleet import (
     samples_in_model,
     warnings_of,
 )
-from tests.support.tiers import for_release
 
 
 @pytest.mark.integration
@@ -38,8 +37,8 @@ def test_site_that_is_three_times_slower_gets_nearly_all_its_work_into_the_model
         assert not warnings_of(fleet)
 
 
-@pytest.mark.integration
-@pytest.mark.parametrize("fault", ["cut off", *for_release("back last", "slower", "pauses")])
+@pytest.mark.release
+@pytest.mark.parametrize("fault", ["cut off", "back last", "slower", "pauses"])
 def test_a_site_that_misses_rounds_loses_no_step(fault):
     far = Site(step_s=12 if fault == "slower" else 1)
     with marked_fleet(Site(), Site(), far, **INTERVAL, **PLAIN_MEAN, **LEASES) as fleet:

@@ -9,6 +9,7 @@ from tests.simulation.harness.__main__ import main
 from tests.simulation.harness.lasting.cases import Case, Party, all_cases
 from tests.simulation.harness.lasting.run import run_case
 from tests.simulation.harness.lasting.survival import Need, unmet_needs
+from tests.support.tiers import for_release
 
 NUM_BLOCKS = 40
 BOTH = (Party.LEADER, Party.STANDBY)
@@ -84,14 +85,16 @@ def test_a_standby_replaces_a_leader_that_answers_but_takes_no_push_or_join(faul
     assert (outcome.has_failed_over, outcome.problems) == (True, ()), outcome.end_state
 
 
-@pytest.mark.parametrize("name", ["plain/1/east-to-leader:slow", "relay/1/east-to-relay:slow"])
+@pytest.mark.parametrize(
+    "name", ["plain/1/east-to-leader:slow", *for_release("relay/1/east-to-relay:slow")]
+)
 @pytest.mark.integration
 def test_a_site_with_a_slow_link_is_merged_and_does_not_set_the_pace(name):
     outcome = run_case(Case.parse(name))
     assert not outcome.problems, outcome.end_state
 
 
-@pytest.mark.parametrize("link", ["leader-to-east", "east-to-leader"])
+@pytest.mark.parametrize("link", ["east-to-leader", *for_release("leader-to-east")])
 @pytest.mark.integration
 def test_a_link_that_loses_packets_and_slows_the_rounds_is_no_healthy_state(link):
     outcome = run_case(Case.parse(f"plain/2/{link}:lossy"))

@@ -41,8 +41,8 @@ def shares_of(samples):
     return {name: len(own) / len(samples) for name, own in split(samples).items()}
 
 
-@pytest.mark.integration
-@pytest.mark.parametrize("seed", [1, *for_release(*range(2, 12))])
+@pytest.mark.release
+@pytest.mark.parametrize("seed", range(1, 12))
 def test_shares_hold_through_kills_a_failover_and_an_added_site(seed):
     mixture = make_mixture()
     sites = Site(1, 32, mixture=mixture), Site(2.5, 20, mixture=mixture)
@@ -145,6 +145,7 @@ def test_new_weights_apply_at_once_and_a_failover_repeats_nothing():
     assert totals["code"].merged == len(split(samples)["code"]), "an ended stage is settled"
 
 
+@pytest.mark.release
 def test_a_drained_sites_samples_are_free_at_once_and_trained_after_the_reserve():
     mixture = make_mixture()
     with marked_fleet(*[Site(batch=64, mixture=mixture)] * 2, **LEASES) as fleet:

@@ -217,6 +217,7 @@ def test_samples_of_a_learner_left_out_of_a_snapshot_are_trained_by_the_others(
     assert played.num_lost == 0
 
 
+@pytest.mark.release
 def test_a_mixture_resumes_from_a_snapshot_and_repeats_nothing(tmp_path: Path) -> None:
     mixed = replace(spec(tmp_path), mixture=Mixture({"web": 3000, "code": 1000}))
     played = Played(mixed, *TAKEN, *ticks(2), *KILL_ALL, *resumed(*EVERYBODY), *ticks(6))

@@ -84,11 +84,9 @@ def test_a_fleet_without_faults_loses_nothing_and_has_one_term(drawn: range) -> 
         assert outcome.participation >= 0.7
 
 
-@pytest.mark.parametrize(
-    "optimizer",
-    ["isoloco", *for_release("cgad", "sgd", "heloco")],
-)
-@pytest.mark.parametrize("min_seeds", [1, *for_release(8)])
+@pytest.mark.release
+@pytest.mark.parametrize("optimizer", ["isoloco", "cgad", "sgd", "heloco"])
+@pytest.mark.parametrize("min_seeds", [1, 8])
 def test_other_outer_optimizers_hold_across_failovers(optimizer: str, min_seeds: int) -> None:
     num_failovers = 0
     for seed in range(8):

@@ -37,7 +37,7 @@ def check_takes_over(fleet, synchronizer):
 
 
 @every_seed
-@pytest.mark.parametrize("scenario", SCENARIOS)
+@pytest.mark.parametrize("scenario", [*SCENARIOS[::2], *for_release(*SCENARIOS[1::2])])
 def test_the_fleet_converges_after_a_rare_sequence_of_faults(scenario, seed):
     scenario(seed)
 

@@ -44,5 +44,6 @@ def test_one_lineage_remains_in_many_seeds(first: int) -> None:
     assert not check_seeds(range(first, first + 50))
 
 
+@pytest.mark.release
 def test_a_seed_repeats_its_run() -> None:
     assert outcome_of(0) == run_seed(0, is_hub_lost=True)

@@ -20,7 +20,7 @@ from tests.simulation.shard_scenarios import (
 )
 
 RELEASE = pytest.mark.release
-NUM_QUICK = 13
+NUM_QUICK = 7
 """The scenarios that run, with one seed, outside a release."""
 
 

@@ -101,7 +101,7 @@ def restart(fleet, standby, away_s, *, is_empty=False):
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize("num_shards", [0, 2])
+@pytest.mark.parametrize("num_shards", [0, *for_release(2)])
 @pytest.mark.parametrize("latency_s", [0.15, *for_release(0.0, 0.5)])
 @pytest.mark.parametrize(
     ("num_syncs", "is_empty"),
@@ -236,6 +236,7 @@ def test_slow_shard_is_named_until_it_recovers():
         assert within(fleet, 15, lambda: not warnings_of(leader))
 
 
+@pytest.mark.release
 def test_slow_link_between_shards_is_named_although_no_shard_is_later_than_another():
     with even_fleet(1, 2) as (fleet, leader):
         names = [x.name for x in leader.shards]
@@ -253,7 +254,8 @@ def test_standby_names_its_own_hung_shard():
         assert [x.stalled_seconds > 0 for x in shards] == [True, False]
 
 
-@pytest.mark.parametrize("elements_per_s", [100, *for_release(10)])
+@pytest.mark.release
+@pytest.mark.parametrize("elements_per_s", [100, 10])
 def test_long_round_of_a_large_model_is_no_stall(elements_per_s, monkeypatch):
     """The rate is scaled, so that these ranges count as 20 and 200 million elements."""
     monkeypatch.setattr("synchronizer_server.shards.lateness.LEAST_ELEMENTS_PER_S", elements_per_s)

@@ -25,14 +25,9 @@ def slow_down(fleet, names, bytes_per_s, *, is_up=True):
             fleet.network.links[ends].bytes_per_s = bytes_per_s
 
 
-@pytest.mark.integration
+@pytest.mark.release
 @pytest.mark.parametrize(
-    ("is_up", "transfer_s", "num_syncs"),
-    [
-        (True, 4, 8),
-        pytest.param(True, 15, 36, marks=pytest.mark.release),
-        pytest.param(False, 4, 24, marks=pytest.mark.release),
-    ],
+    ("is_up", "transfer_s", "num_syncs"), [(True, 4, 8), (True, 15, 36), (False, 4, 24)]
 )
 def test_a_slow_link_loses_no_step_and_sets_no_pace(is_up, transfer_s, num_syncs):
     with marked_fleet(*(Site() for _ in range(5)), **INTERVAL, **PLAIN_MEAN) as fleet:

@@ -271,6 +271,7 @@ def test_json_and_tables_hold_whatever_is_found(tmp_path: Path) -> None:
     assert "learner-0.jsonl line 3" in text
 
 
+@pytest.mark.release
 def test_hundreds_of_injections_fit_the_timeline(tmp_path: Path) -> None:
     many = result(records=(injected(8.0),) * 300)
     assert draw_timeline(many, fleet_metrics()).get_figheight() < 70.0

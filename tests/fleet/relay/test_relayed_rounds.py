@@ -61,6 +61,7 @@ async def test_an_exact_sum_merges_like_its_pushes(tmp_path, merging):
     assert_same_steps(relayed, direct)
 
 
+@pytest.mark.release
 async def test_no_bit_depends_on_the_numbers_of_shards_and_relays(tmp_path):
     found = []
     for shards, relays in (1, 1), (1, 2), (3, 1), (3, 2):

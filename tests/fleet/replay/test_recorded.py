@@ -77,7 +77,11 @@ def test_kept_steps_are_replayed_bit_for_bit(tmp_path):
 @pytest.mark.integration
 @pytest.mark.parametrize(
     ("name", "peers", "donor"),
-    [("c", "", ""), ("c", "b", "b"), pytest.param("b", "", "c", marks=pytest.mark.release)],
+    [
+        ("c", "", ""),
+        pytest.param("c", "b", "b", marks=pytest.mark.release),
+        pytest.param("b", "", "c", marks=pytest.mark.release),
+    ],
     ids=["own checkpoint", "checkpoint and then peer", "borrowed checkpoint"],
 )
 def test_a_restart_from_a_learner_checkpoint_is_replayed(tmp_path, name, peers, donor):
@@ -175,6 +179,7 @@ async def test_rebases_over_one_and_several_versions_are_replayed(tmp_path, code
     assert replay(tape, Toy).hash == hash_of(x.digest for x in bench.engine.updates.versions())
 
 
+@pytest.mark.release
 def test_int2_with_decayed_feedback_is_replayed(tmp_path):
     run = {"codec_up": "int2", "codec_down": "int2/16", "error_feedback": True}
     published = asyncio.run(disturbed(tmp_path, error_feedback_decay=0.3, **run))
@@ -184,6 +189,7 @@ def test_int2_with_decayed_feedback_is_replayed(tmp_path):
         replay(tape, Toy, settings=dataclasses.replace(tape.settings, error_feedback_decay=1.0))
 
 
+@pytest.mark.release
 def test_codecs_that_change_from_push_to_push_are_replayed(tmp_path, monkeypatch):
     choices = itertools.cycle(AUTO_CODECS)
     monkeypatch.setattr(CodecChoice, "choose", lambda *_: next(choices))
@@ -351,7 +357,9 @@ async def test_layer_frozen_in_mid_run_stops_and_replays_from_tape_and_log(tmp_p
 
 
 @pytest.mark.asyncio
-@pytest.mark.parametrize("case", ["no gradient", "averaged copy", "absent learner trains it"])
+@pytest.mark.parametrize(
+    "case", ["no gradient", *for_release("averaged copy", "absent learner trains it")]
+)
 async def test_layer_that_only_looks_frozen_keeps_its_outer_step(tmp_path, case):
     async with bench_in(tmp_path) as bench:
         await bench.run(8)

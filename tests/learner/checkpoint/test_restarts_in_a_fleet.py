@@ -53,7 +53,7 @@ async def test_a_stopped_fleet_keeps_its_optimizer_state(tmp_path, caplog, name)
     [
         ("peer", "peer", "peer"),
         pytest.param("params", "peer", "checkpoint", marks=pytest.mark.release),
-        ("peer", "checkpoint", "checkpoint"),
+        pytest.param("peer", "checkpoint", "checkpoint", marks=pytest.mark.release),
     ],
 )
 async def test_a_peer_replaces_a_stale_checkpoint_unless_it_started_fresh(

@@ -135,7 +135,7 @@ OWN = {
 }
 
 
-@pytest.mark.parametrize("kind", ["own files", "sampler", *for_release("own part")])
+@pytest.mark.parametrize("kind", ["own files", *for_release("sampler", "own part")])
 def test_a_site_reads_all_of_its_own_data(kind):
     with run_of_passes(2) as fleet:
         a, b = run_sites(fleet, OWN[kind], OWN[kind])
@@ -158,7 +158,7 @@ def test_the_last_steps_of_a_pass_reach_every_fragment():
         assert merged(fleet) == set(range(2 * BATCH_SIZE + 1))
 
 
-@pytest.mark.parametrize("quorum", [1, 2])
+@pytest.mark.parametrize("quorum", [1, *for_release(2)])
 def test_the_last_steps_of_a_token_budget_reach_every_fragment(quorum):
     with short_run(2, total_tokens=60, quorum=quorum) as fleet:
         sites = run_sites(fleet, *[lambda _: shuffled(rows(0, NUM_SLOTS))] * 2)
@@ -215,7 +215,7 @@ def test_a_drained_site_delivers_all_its_steps_before_it_leaves():
         assert merged(fleet) == set(site.seen) == set(range(6 * BATCH_SIZE))
 
 
-@pytest.mark.parametrize("length", [LENGTH, LENGTH + 40])
+@pytest.mark.parametrize("length", [LENGTH + 40, *for_release(LENGTH)])
 def test_a_restart_continues_the_data_even_if_it_has_grown(length):
     with run_of_passes(1) as fleet:
         first = Site(fleet, "a").run_until_killed(shuffled(rows()), num_rounds=10)

@@ -20,6 +20,7 @@ from tests.support.learner.marking_site import Site
 from tests.support.learner.published_kit import bits, exported, synchronizer
 from tests.support.learner.scripted_synchronizer import ScriptedSynchronizer
 from tests.support.learner.served_synchronizer import grant, served
+from tests.support.tiers import for_release
 
 pytestmark = pytest.mark.integration
 PATIENCE_S = 120
@@ -399,7 +400,7 @@ def test_a_checkpoint_is_restored_into_any_sharding(job, others, tmp_path):
         assert run(writer, 1) == run(reader, 0), (writer, reader)
 
 
-@pytest.mark.parametrize("rank", [0, 2])
+@pytest.mark.parametrize("rank", [2, *for_release(0)])
 def test_one_rank_s_failed_write_leaves_the_last_checkpoint_whole(job, rank, tmp_path):
     saved = job.run(cases.restart, "fsdp", f"{tmp_path}/parts", 1)
     assert job.run(cases.restart_with_full_disk, rank, "fsdp", f"{tmp_path}/parts", 3) != saved

@@ -21,6 +21,7 @@ release = pytest.mark.release
 NUM_ROUNDS = 7
 NUM_PARAMETERS = sum(x.numel() for x in cases.plain_model().parameters())
 INT4 = {"codec_up": "int4+zstd", "codec_down": "int4+zstd", "error_feedback": True}
+MIXED = {"codec_up": "bf16+zstd", "codec_down": "int2"}
 SUSPECTED = "warns: parameter '0.weight' began with different weights on ranks 0 and 1"
 
 
@@ -58,10 +59,15 @@ async def rounds_of_one_process(replica, learner, model, count):
     return [[x.digest.hex() for _, x in sorted(learner.status.versions.items())]] * 4
 
 
+_known_digests = {}
+
+
 async def digests_of_one_process(path, settings, dtype="float32"):
-    model = cases.plain_model(dtype)
-    async with running(path, 0, settings) as replica, replica.learner(model, "one") as learner:
-        return await rounds_of_one_process(replica, learner, model, NUM_ROUNDS)
+    if (key := (repr(settings), dtype)) not in _known_digests:
+        model = cases.plain_model(dtype)
+        async with running(path, 0, settings) as replica, replica.learner(model, "one") as learner:
+            _known_digests[key] = await rounds_of_one_process(replica, learner, model, NUM_ROUNDS)
+    return _known_digests[key]
 
 
 @pytest.mark.parametrize(
@@ -70,8 +76,8 @@ async def digests_of_one_process(path, settings, dtype="float32"):
         ("tensor", 0, INT4, "float32", [0, 0, 1, 1]),
         ("experts", 3, INT4, "float32", [0, 1, 2, 3]),
         ("pipeline", 2, {}, "bfloat16", [0, 1, 0, 1]),
-        ("parts", 0, {"codec_up": "bf16+zstd", "codec_down": "int2"}, "float32", [0, 0, 1, 1]),
-        ("zero 2", 2, INT4, "float32", [0, 1, 2, 3]),
+        pytest.param("parts", 0, MIXED, "float32", [0, 0, 1, 1], marks=release),
+        pytest.param("zero 2", 2, INT4, "float32", [0, 1, 2, 3], marks=release),
         pytest.param("by hand", 0, INT4, "float32", [0, 0, 1, 1], marks=release),
         pytest.param("zero 3", 0, INT4, "float32", [0, 1, 2, 3], marks=release),
         pytest.param("zero stages", 0, {}, "float32", [0, 1, 0, 1], marks=release),
@@ -366,9 +372,9 @@ async def test_a_recovery_whose_lanes_fail_goes_through_rank_0(jobs, tmp_path):
             await job(cases.leave)
 
 
+@release
 @pytest.mark.parametrize(
-    ("saving", "loading", "num_shards"),
-    [("tensor", "experts", 2), pytest.param("ddp", "ddp", 0, marks=release)],
+    ("saving", "loading", "num_shards"), [("tensor", "experts", 2), ("ddp", "ddp", 0)]
 )
 async def test_an_island_downloads_only_the_updates_since_its_checkpoint(
     jobs, tmp_path, saving, loading, num_shards

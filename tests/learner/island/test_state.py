@@ -29,7 +29,7 @@ def test_the_ranks_have_different_hash_seeds(job):
     assert len(set(job.run(cases.hash_of_text))) == 4
 
 
-@pytest.mark.parametrize("way", ["muon", "owner", "local", *for_release("rows", "unequal")])
+@pytest.mark.parametrize("way", ["muon", "owner", *for_release("local", "rows", "unequal")])
 def test_each_rank_continues_from_its_own_state_in_a_checkpoint(job, way, tmp_path):
     stopped = job.run(cases.restart, way, f"{tmp_path}/parts", 2)
     assert len({repr(x["state"]) for x in stopped}) == 4
@@ -38,7 +38,7 @@ def test_each_rank_continues_from_its_own_state_in_a_checkpoint(job, way, tmp_pa
     assert resumed == [x | {"source": "checkpoint"} for x in whole]
 
 
-@pytest.mark.parametrize("way", ["rows", "unequal", *for_release("muon", "owner", "local")])
+@pytest.mark.parametrize("way", ["rows", "local", *for_release("muon", "owner", "unequal")])
 def test_each_rank_takes_the_state_of_the_same_rank_of_a_peer(job, way):
     assert len(set(map(repr, job.run(cases.hand_over, way)))) == 4
 

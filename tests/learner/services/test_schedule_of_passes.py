@@ -16,6 +16,7 @@ from learner_client import Learner, UsageError
 from learner_client.services.spans import find_end
 from tests.support.learner.learner_kit import descend, flat, make_model
 from tests.support.learner.published_kit import synchronizer
+from tests.support.tiers import for_release
 
 pytestmark = pytest.mark.integration
 
@@ -168,9 +169,9 @@ def test_a_restart_steps_a_schedule_of_epochs_once_for_each(killed_at, is_statef
     assert {epoch: set(own) for epoch, own in rates.items()} == expected
 
 
-@pytest.mark.each_value
 @pytest.mark.parametrize(
-    "create", [linear, lambda optimizer: schedulers.OneCycleLR(optimizer, 0.1, NUM_STEPS)]
+    "create",
+    [linear, *for_release(lambda optimizer: schedulers.OneCycleLR(optimizer, 0.1, NUM_STEPS))],
 )
 def test_a_restart_without_any_state_continues_a_schedule_of_steps(create):
     with run_of_passes() as fleet:

@@ -182,7 +182,7 @@ from tests.support.learner.published_kit import synchronizer
 model = torch.nn.Linear(2, 2)
 optimizer = build_optimizer(model, TrainSettings())
 options = {"learner_id": "a", "inner_state": OptimizerState(model, optimizer)}
-with synchronizer(num_learners=1) as fleet, Learner(model, address=fleet.address, **options) as learner:
+with synchronizer(num_learners=1) as hub, Learner(model, address=hub.address, **options) as learner:
     while learner.global_step < 2:
         optimizer.zero_grad(set_to_none=True)
         model(torch.rand(2)).sum().backward()

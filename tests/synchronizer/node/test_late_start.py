@@ -85,7 +85,7 @@ async def test_shards_keep_the_rounds_that_a_restore_discards(tmp_path):
     assert await resumed(tmp_path, 2, 0, RUN) == expected
 
 
-@pytest.mark.parametrize("num_shards", [1, 2])
+@pytest.mark.parametrize("num_shards", [1, *for_release(2)])
 async def test_store_that_lost_rounds_leaves_the_lead_to_the_peer_that_has_them(
     tmp_path, with_peer, num_shards
 ):

@@ -9,10 +9,11 @@ from synchronizer_server.settings import ServerSettings
 from synchronizer_server.shards.links import ShardView
 from tests.support.messages import raises
 from tests.support.run_settings import paper_settings
+from tests.support.tiers import for_release
 
 
 @pytest.mark.parametrize(
-    "remedy", [{"num_fragments": 4}, {"granularity": "tensor"}, {"num_shards": 0}]
+    "remedy", [{"granularity": "tensor"}, *for_release({"num_fragments": 4}, {"num_shards": 0})]
 )
 def test_too_many_rows_are_refused_and_each_remedy_works(tmp_path, remedy):
     tensors = [TensorSpec(name=x, shape=(300_000, 2), dtype="float32") for x in "abcd"]

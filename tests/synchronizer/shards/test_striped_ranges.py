@@ -25,7 +25,6 @@ from learner_client.transport.grpc import GrpcTransport
 from tests.simulation.harness.rpc import stream_of
 from tests.support.synchronizer import shard_kit
 from tests.support.synchronizer.redis_server import running_redis
-from tests.support.tiers import for_release
 from tests.support.tls_files import Authority
 
 pytestmark = [pytest.mark.asyncio, pytest.mark.integration]
@@ -206,7 +205,8 @@ async def test_a_standby_copies_over_stripes_under_tls(
         assert standby.committed >= committed
 
 
-@pytest.mark.parametrize("admits_stripes", [True, *for_release(False)])
+@pytest.mark.release
+@pytest.mark.parametrize("admits_stripes", [True, False])
 async def test_a_recovery_is_striped_both_ways(tmp_path, monkeypatch, striped, admits_stripes):
     if not admits_stripes:
         monkeypatch.setattr("synchronizer_server.service.synchronizer.MAX_STRIPES", 0)
