@@ -55,9 +55,11 @@ async def test_a_branch_trains_to_its_end_beside_its_parent(tmp_path, caplog, is
     ):
         await parent.rounds(6)
         name = await snapshot_of(main, parent)
-        parent.learner._session.states._writer.save()
+        writer = parent.learner._session.states._writer
+        writer.save()
         saved = load_training_state(tmp_path / "theirs" / name / "a.safetensors")
-        await parent.train_until((tmp_path / "checkpoints/a.safetensors").exists)
+        await parent.train_until(writer._writing.done)  # It tidies up after the file appears.
+        assert (tmp_path / "checkpoints/a.safetensors").exists()
         before = contents(tmp_path / "theirs") | contents(tmp_path / "checkpoints")
 
         result = branch_stores([tmp_path / "branch"], "cool", ours, source=theirs, choice="latest")
