@@ -9,7 +9,7 @@ import yaml
 from diloco_fleet.cli import main
 from diloco_fleet.local.settings import resolve
 from tests.support.deploy.chart import CHART, IMAGE, helm, problems
-from tests.support.deploy.manifests import environment, find, of_kind, pods, quantity
+from tests.support.deploy.manifests import environment, find, of_kind, parse, pods, quantity
 
 pytestmark = pytest.mark.integration
 
@@ -47,7 +47,7 @@ def rendered(*flags: str) -> list[dict]:
     files = (f"--values={VALUES}", "--values=-", "--namespace=diloco", "--kube-version=1.29.0")
     done = helm("template", "run", CHART, *files, *flags, given=json.dumps(OWN))
     assert done.returncode == 0, done.stderr
-    return [x for x in yaml.safe_load_all(done.stdout) if x]
+    return parse(done.stdout)
 
 
 def release(*flags: str) -> list[dict]:

@@ -51,7 +51,7 @@ def upgrade(apply):
 
 def notes_of(done):
     assert done.returncode == 0, done.stderr
-    [notes] = of_kind([*filter(None, yaml.safe_load_all(done.stdout))], "Notes")
+    [notes] = of_kind(parse(done.stdout), "Notes")
     return notes["text"]
 
 
@@ -111,7 +111,7 @@ def test_learners_that_a_failed_upgrade_left_behind_are_reported(upgrade):
 
 def variables_of(done):
     assert done.returncode == 0, done.stderr
-    return find([*filter(None, yaml.safe_load_all(done.stdout))], "ConfigMap", "run")["data"]
+    return find(parse(done.stdout), "ConfigMap", "run")["data"]
 
 
 def test_a_run_keeps_the_data_mode_and_the_length_that_its_values_never_named(apply):
