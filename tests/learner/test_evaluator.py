@@ -27,6 +27,8 @@ from tests.support.learner.published_kit import bits, synchronizer
 from tests.support.synchronizer import fake_learner
 from tests.support.synchronizer.restoring import restore_snapshot
 
+pytestmark = pytest.mark.integration
+
 
 def new_model(seed=0):
     torch.manual_seed(seed)

@@ -32,6 +32,8 @@ from tests.support.scripted.schedule import (
 )
 from tests.support.tiers import for_release
 
+pytestmark = pytest.mark.integration
+
 LENGTH = 90
 EVERYBODY = (0, 1, 2)
 COUNT = itertools.count()
@@ -197,7 +199,6 @@ def is_merged_once(played: Played) -> bool:
     return (ledger.twice, ledger.skipped, ledger.unlisted) == (0, 0, 0)
 
 
-@pytest.mark.integration
 def test_samples_of_a_learner_left_out_of_a_snapshot_are_trained_by_the_others(
     tmp_path: Path,
 ) -> None:
@@ -226,7 +227,6 @@ def test_a_mixture_resumes_from_a_snapshot_and_repeats_nothing(tmp_path: Path) -
     assert [x.num_returned for x in played.records[-1].data.sources[1:]] == [0, 0]
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize(
     "mixture", [*for_release(None), Mixture({"web": 200, "code": 100})], ids=["one", "two"]
 )

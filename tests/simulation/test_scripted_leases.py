@@ -31,6 +31,8 @@ from tests.support.scripted.schedule import (
 )
 from tests.support.tiers import for_release
 
+pytestmark = pytest.mark.integration
+
 LENGTH = 90
 SPEC = FleetSpec(
     seed=3,
@@ -162,7 +164,6 @@ def test_all_learners_keep_their_data_leases_after_a_synchronizer_restart(drain)
     assert set(times.values()) == {1}, "nobody trained on anything twice"
 
 
-@pytest.mark.integration
 def test_a_learner_that_dies_during_a_synchronizer_outage_keeps_its_leases_until_expiry():
     watched = Watched().play(
         Join(learner=0), Join(learner=1), *ticks(10, 0, 1), StopSynchronizer(), Kill(learner=1),
@@ -181,7 +182,6 @@ def test_a_learner_that_dies_during_a_synchronizer_outage_keeps_its_leases_until
     assert watched.records[-1].data.sources[0].num_returned > 0
 
 
-@pytest.mark.integration
 def test_learners_beyond_the_plan_join_late_and_share_the_data():
     watched = Watched().play(
         Join(learner=0), Join(learner=1), *ticks(6, 0, 1), Join(learner=2), Join(learner=3),
@@ -207,7 +207,6 @@ def is_published(scripted: ScriptedLearner) -> bool:
     return all(equal)
 
 
-@pytest.mark.integration
 def test_a_learner_that_was_cut_off_too_long_gives_its_work_up_and_takes_other_data():
     """Its leases are handed out again: what it trained on them must never be merged."""
 
@@ -271,7 +270,6 @@ def test_learners_train_through_an_outage_of_many_leases():
     )
 
 
-@pytest.mark.integration
 def test_returned_samples_are_trained_right_after_the_reserve_of_their_new_holder():
     spec = replace(SPEC, settings=replace(SPEC.settings, data_length=100_000))
     watched = Watched(spec).play(
@@ -283,7 +281,6 @@ def test_returned_samples_are_trained_right_after_the_reserve_of_their_new_holde
     assert 2 * len(left) < first <= 5 * len(left) + 2 * SPEC.settings.data_lease_length
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("dies_after", [12, *for_release(3, 20)])
 def test_a_script_that_stops_after_one_epoch_trains_all_of_it_although_a_learner_dies(dies_after):
     spec = replace(SPEC, settings=replace(SPEC.settings, data_length=300))

@@ -11,6 +11,8 @@ from diloco_fleet.local.supervisor import RunOutcome
 from diloco_fleet.run_files import read_fleet
 from tests.support.fleet.shell_fleet import FINISHES, SERVES, ShellFleet, once
 
+pytestmark = pytest.mark.integration
+
 BOTH = {"synchronizer-0": SERVES, "synchronizer-1": SERVES}
 WRONG = "echo 'error: STORE_CORRUPT: record 7 is damaged' >&2; exit 74"
 EVERYBODY = ("redis", "synchronizer-0", "synchronizer-1", "evaluator", "learner-0")

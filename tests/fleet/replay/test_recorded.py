@@ -33,6 +33,8 @@ from tests.support.messages import raises
 from tests.support.outer_optimizers import outer_settings
 from tests.support.tiers import for_release
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture(scope="module")
 def recorded(tmp_path_factory):
@@ -74,7 +76,6 @@ def test_kept_steps_are_replayed_bit_for_bit(tmp_path):
         script_of(records)
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize(
     ("name", "peers", "donor"),
     [

@@ -13,6 +13,8 @@ from learner_client.integrations.loading import FleetBatchSampler
 from tests.support.learner.published_kit import synchronizer
 from tests.support.tiers import for_release
 
+pytestmark = pytest.mark.integration
+
 LENGTH = 240
 NUM_SLOTS = 2 * LENGTH
 BATCH_SIZE = 4

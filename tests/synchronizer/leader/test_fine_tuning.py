@@ -21,7 +21,7 @@ from synchronizer_server.node.restore import restore_store
 from tests.support.synchronizer.branch_kit import settings
 from tests.support.synchronizer.shard_kit import running
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.asyncio, pytest.mark.integration]
 
 NUM_ROUNDS = 5
 
