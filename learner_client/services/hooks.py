@@ -17,8 +17,8 @@ from learner_client.model.weight_copies import WeightCopiesAdapter
 def uncompiled(hook: Callable[..., None]) -> Callable[..., None]:
     """Keeps ``torch.compile`` from tracing an optimizer's hook.
 
-    Importing the compiler takes seconds. Every optimizer of torch has done so by now, but the
-    built-in trainer's has not, and is never compiled.
+    Importing the compiler takes seconds, so this never does it. Creating one of torch's optimizers
+    imports it anyway. The built-in trainer avoids that import, and compiles nothing.
     """
     disable: Callable[..., Callable[..., None]] = torch.compiler.disable
     return disable(hook) if "torch._dynamo" in sys.modules else hook
