@@ -458,7 +458,10 @@ class Scheduler:
         state.rounds.remove(round_)
         state.early.pop(round_.global_step, None)  # A rollback has left it empty.
         state.committed = round_.global_step
+        was_spent = state.progress.is_spent
         state.length.on_published(state.num_tokens, state.num_fragments)
+        if not was_spent:
+            self._await_rest(state.now)
         sync_s = state.now - round_.grace_ended_at
         if round_.rolled_back:
             state.lineage.restart(round_.fragment, round_.version)
@@ -534,18 +537,30 @@ class Scheduler:
         state.rounds.pop().move(RoundInput.ABANDON)
         state.last_opened -= 1
         length.paced_step = max(length.paced_step + 1, step)
-        if state.progress.is_spent:  # Each learner comes to rest at the end of its step.
-            slowest_s = max(x.step_s or 0.0 for x in state.roster.taking_part())
-            state.opens_at = now + state.pace.push_limit_s(slowest_s)
+        self._await_rest(now)
         self._send_schedule()
 
-    def _have_all_rested(self) -> bool:
-        """Whether a last sync that was put off has no step left to wait for."""
+    def _due_to_rest(self) -> list[Learner]:
+        """The learners that come to rest at the end of their step, because the budget is spent."""
         state = self.state
-        if state.length.paced_step != state.last_step:
-            return False
-        awaited = (x for x in state.roster.taking_part() if x.rests_at_budget and x.stepped)
-        return all(x.rest is not None for x in awaited)
+        if not (state.progress.is_spent and state.settings.rests_at_budget):
+            return []
+        return [x for x in state.roster.taking_part() if x.rests_at_budget and x.stepped]
+
+    def _await_rest(self, now: float) -> None:
+        """Holds back the rounds that have not pulled yet, which would miss the last steps."""
+        state = self.state
+        if not (learners := self._due_to_rest()):
+            return
+        if state.rounds and state.rounds[-1].collecting and not state.rounds[-1].live:
+            state.rounds.pop().move(RoundInput.ABANDON)
+            state.last_opened -= 1
+        state.opens_at = now + state.pace.push_limit_s(max(x.step_s or 0.0 for x in learners))
+
+    def _have_all_rested(self) -> bool:
+        """Whether the last sync has no step left to wait for."""
+        learners = self._due_to_rest()
+        return bool(learners) and all(x.rest is not None for x in learners)
 
     def _prolong_last_sync(self, round_: Round) -> None:
         """Adds a round after the last, if a learner that rests at the budget has work for it."""

@@ -71,6 +71,18 @@ class Site:
             learner.close("killed")
         return self
 
+    def run_in_step(self, make_loader, on_join):
+        """Trains to the run's end, with at most three steps per round however slow the leader is."""
+        with Learner(self.model, self._optimizer, **self._options) as learner:
+            on_join()
+            next_round = 1
+            for (samples,) in learner.batches(make_loader(learner)):
+                self._train(samples)
+                if learner.local_step % 3 == 0 and not learner.finished:
+                    assert learner.wait_synced(30, global_step=next_round)
+                    next_round = learner.global_step + 1
+        return self
+
     def _train(self, samples):
         self._optimizer.zero_grad()
         sum(weights[samples].sum() for weights in self.model).backward()
@@ -88,14 +100,14 @@ def run_of_passes(num_learners):
     return short_run(num_learners, epochs=1)
 
 
-def run_sites(fleet, *make_loaders, **options):
+def run_sites(fleet, *make_loaders, run=Site.run, **options):
     joined = threading.Barrier(len(make_loaders), timeout=30)
     with ThreadPoolExecutor() as threads:
         runs = [
-            threads.submit(Site(fleet, f"site-{i}").run, make, on_join=joined.wait, **options)
+            threads.submit(run, Site(fleet, f"site-{i}"), make, on_join=joined.wait, **options)
             for i, make in enumerate(make_loaders)
         ]
-        return [run.result(60) for run in runs]
+        return [x.result(60) for x in runs]
 
 
 def published(fleet):
@@ -163,7 +175,8 @@ def test_the_last_steps_of_a_pass_reach_every_fragment():
 @pytest.mark.parametrize("quorum", [1, *for_release(2)])
 def test_the_last_steps_of_a_token_budget_reach_every_fragment(quorum):
     with short_run(2, total_tokens=60, quorum=quorum) as fleet:
-        sites = run_sites(fleet, *[lambda _: shuffled(rows(0, NUM_SLOTS))] * 2)
+        loaders = [lambda _: shuffled(rows(0, NUM_SLOTS))] * 2
+        sites = run_sites(fleet, *loaders, run=Site.run_in_step)
         seen = [sample for site in sites for sample in site.seen]
         assert merged(fleet) == set(seen)
     assert 60 <= len(seen) / BATCH_SIZE <= 80

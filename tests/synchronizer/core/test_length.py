@@ -89,10 +89,11 @@ def rest(script, name):
     script.feed(ev.LearnerRested(learner_id=name, incarnation=script.lives[name], **place))
 
 
-@pytest.mark.parametrize("num_late_steps", [1, 2])
-def test_every_fragment_pulls_the_last_step_of_a_learner_that_rests_late(num_late_steps):
+@pytest.mark.parametrize(("num_late_steps", "late_s"), [(1, 0), (2, 0), (9, 0), (1, 0.9)])
+def test_every_fragment_pulls_the_last_step_of_a_learner_that_rests_late(num_late_steps, late_s):
     script = spent_fleet()
     rest(script, "a")
+    script.advance(late_s)
     train(script, "b", steps=num_late_steps - 1)
     begin = len(script.log)
     script.report("b")
