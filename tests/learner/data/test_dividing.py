@@ -72,7 +72,7 @@ class Site:
         return self
 
     def run_in_step(self, make_loader, on_join):
-        """Trains to the run's end, with at most three steps per round however slow the leader is."""
+        """Trains to the end, with at most three steps per round however slow the leader is."""
         with Learner(self.model, self._optimizer, **self._options) as learner:
             on_join()
             next_round = 1
