@@ -154,8 +154,10 @@ class FitLoop:
 
     def read_from(self, feed: Feed) -> None:
         """Makes the loop fetch from a feed. Others still see the loader, as for a validation."""
-        combined = type(self._fit_loop._combined_loader)(feed)
+        plain = self._fit_loop._combined_loader
+        combined = type(plain)(feed)
         combined.limits = self._trainer.num_training_batches
+        combined.reset = plain.reset  # By this, Lightning's teardown ends persistent workers.
         # `iter` returns the CombinedLoader itself, which has no length before that call.
         self._fit_loop._data_fetcher.setup(iter(combined))
         self._fit_loop._data_fetcher.iterator = None  # Makes `_start_epoch` start it.

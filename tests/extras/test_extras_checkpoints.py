@@ -1,5 +1,6 @@
 """The learner's own checkpoints, with the trainers, loaders and optimizers of other libraries."""
 
+import multiprocessing
 from itertools import islice
 
 import pytest
@@ -66,6 +67,22 @@ def test_quantized_state_is_restored_and_trains_on(tmp_path):
         saved = state.capture()
     assert saved["optimizer.0.weight.step"] == 2
     assert type(optimizer.state[model[0].weight]["exp_avg"]) is not torch.Tensor
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+@pytest.mark.parametrize("is_persistent", [False, True])
+@pytest.mark.parametrize("is_leased", [False, True])
+def test_a_loader_s_workers_end_with_lightning_s_fit(is_leased, is_persistent, serve):
+    """Workers that are left to the garbage collector stall a later step for 5 s each."""
+    before = set(multiprocessing.active_children())
+    if is_leased:
+        diloco = lightning.DilocoCallback(address=serve().address, learner_id="a")
+    else:
+        diloco = local(lightning, 0)
+    workers = {"persistent_workers": is_persistent, "multiprocessing_context": "fork"}
+    trainer = pl_trainer(diloco, max_steps=2)
+    trainer.fit(Module(diloco), DataLoader(SAMPLES, 2, num_workers=1, **workers))
+    assert set(multiprocessing.active_children()) <= before
 
 
 def hf_batches(folder, num_steps, stage=0, **arguments):
