@@ -32,30 +32,6 @@ RUN --mount=type=cache,target=/root/.cache/pip \
     find /opt/diloco/lib/*/site-packages/numba /opt/diloco/lib/*/site-packages/scipy \
         -name tests -prune -exec rm -r {} +
 
-# The packages that only the learner's image has, under /added. The parts of torch that serve only
-# extension builds and its own tests are left out. Its headers stay if there will be a compiler.
-FROM dependencies AS learner-dependencies
-ARG TORCH_INDEX=https://download.pytorch.org/whl/cpu
-ARG COMPILER
-RUN --mount=type=bind,source=wheels,target=/wheels \
-    --mount=type=cache,target=/root/.cache/pip \
-    set -eu; \
-    python scripts/image_requirements.py learner > requirements.txt; \
-    index="--extra-index-url ${TORCH_INDEX}"; \
-    if ls /wheels/torch-*.whl >/dev/null 2>&1; then index=""; fi; \
-    pip --python /opt/diloco/bin/python install --quiet --constraint requirements.lock \
-        --requirement requirements.txt --find-links /wheels ${index} \
-        --root /added --no-warn-script-location; \
-    torch=/added$(/opt/diloco/bin/python -c 'import sysconfig; print(sysconfig.get_path("purelib"))')/torch; \
-    case "${COMPILER}" in \
-        yes) ;; \
-        no) rm -rf "${torch}/include" ;; \
-        auto) [ -e "${torch}/lib/libtorch_cuda.so" ] || [ -e "${torch}/lib/libtorch_hip.so" ] || rm -rf "${torch}/include" ;; \
-        *) echo "COMPILER is '${COMPILER}'; one of auto, yes, no" >&2; exit 1 ;; \
-    esac; \
-    rm -rf "${torch}/share" "${torch}/test"; \
-    find "${torch}/bin" -mindepth 1 ! -name torch_shm_manager -delete
-
 FROM ${BASE} AS wheel
 ENV PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_ROOT_USER_ACTION=ignore
 WORKDIR /build
@@ -118,8 +94,31 @@ ENTRYPOINT ["diloco-synchronizer"]
 CMD ["serve", "--store", "/var/lib/diloco/store"]
 
 FROM runtime AS learner
-# Below the project's own layer, so that a change of the source does not ship torch again.
-COPY --from=learner-dependencies /added/opt/diloco /opt/diloco
+ARG TORCH_INDEX=https://download.pytorch.org/whl/cpu
+ARG COMPILER
+# Below the project's own layer, so that a change of the source does not ship torch again. A GPU build
+# has 5 GB, so it is installed in place, and not copied from another stage. The parts of torch that
+# serve only extension builds and its own tests are left out. Its headers stay if there will be a compiler.
+RUN --mount=type=bind,from=dependencies,source=/build,target=/build,rw \
+    --mount=type=bind,source=wheels,target=/wheels \
+    --mount=type=cache,target=/root/.cache/pip \
+    set -eu; \
+    export HOME=/root PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_ROOT_USER_ACTION=ignore; \
+    cd /build; \
+    python scripts/image_requirements.py learner > requirements.txt; \
+    index="--extra-index-url ${TORCH_INDEX}"; \
+    if ls /wheels/torch-*.whl >/dev/null 2>&1; then index=""; fi; \
+    pip --python /opt/diloco/bin/python install --quiet --constraint requirements.lock \
+        --requirement requirements.txt --find-links /wheels ${index}; \
+    torch=$(python -c 'import sysconfig; print(sysconfig.get_path("purelib"))')/torch; \
+    case "${COMPILER}" in \
+        yes) ;; \
+        no) rm -rf "${torch}/include" ;; \
+        auto) [ -e "${torch}/lib/libtorch_cuda.so" ] || [ -e "${torch}/lib/libtorch_hip.so" ] || rm -rf "${torch}/include" ;; \
+        *) echo "COMPILER is '${COMPILER}'; one of auto, yes, no" >&2; exit 1 ;; \
+    esac; \
+    rm -rf "${torch}/share" "${torch}/test"; \
+    find "${torch}/bin" -mindepth 1 ! -name torch_shm_manager -delete
 # NCCL loads libibverbs and the card's provider for RDMA, and silently uses TCP without them.
 # torch.compile builds Triton's launchers in C and its CPU kernels in C++, both against Python.h.
 RUN set -eu; \
