@@ -199,6 +199,7 @@ def test_a_prepared_run_keeps_its_model(tmp_path, prepare):
         prepare(init_from=str(tmp_path / "a"))
 
 
+@pytest.mark.release
 def test_a_fleet_continues_a_model_on_parquet(tmp_path):
     source, _ = save(tmp_path / "source")
     parquet.write_table(pyarrow.table({"body": [TEXT] * 40}), data := tmp_path / "a.parquet")

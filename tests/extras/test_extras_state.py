@@ -91,7 +91,9 @@ def test_shards_are_disjoint_and_resume_with_or_without_a_state(serve, lines, tm
 
 
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
-@pytest.mark.parametrize(("num_workers", "accumulated"), [(0, 2), (1, 1), (1, 2)])
+@pytest.mark.parametrize(
+    ("num_workers", "accumulated"), [(0, 2), (1, 2), pytest.param(1, 1, marks=pytest.mark.release)]
+)
 def test_streams_continue_at_their_own_consumed_samples(lines, tmp_path, num_workers, accumulated):
     """Only ``batches`` can see that a step takes more from the workers than the script declares."""
     (path := tmp_path / "other.txt").write_text("\n".join(map(str, range(100, 120))))

@@ -68,7 +68,8 @@ def test_even_files_are_dealt_whole_and_a_run_on_shards_deals_any(corpus):
 @pytest.mark.parametrize("lengths", [(12,) * 4, (20, 20, 4, 4), (15, 15, 15, 3)])
 def test_sites_may_differ_in_their_workers(corpus, lengths):
     source = corpus(*lengths)
-    loaders = [DataLoader(share(source, shard), None, num_workers=2 * shard) for shard in range(2)]
+    workers = {"num_workers": 2, "multiprocessing_context": "fork"}
+    loaders = [DataLoader(share(source, 0), None), DataLoader(share(source, 1), None, **workers)]
     assert sorted(row for each in loaders for row in numbers(each, 24)) == list(range(NUM_ROWS))
 
 

@@ -16,7 +16,6 @@ from tests.support.tiers import for_release
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(900)]
 
-IN_CI = ("fp16", "fsdp2")
 SETTINGS = {
     "run_id": "life",
     "num_learners": 2,
@@ -131,7 +130,7 @@ def check_life_cycle(run: Run) -> None:
         assert rank["losses"][-1] < 0.8 * first[0]["losses"][0]
 
 
-@pytest.mark.parametrize("setup", [*IN_CI, *for_release(*(x for x in SETUPS if x not in IN_CI))])
+@pytest.mark.parametrize("setup", ["fsdp2", *for_release(*(x for x in SETUPS if x != "fsdp2"))])
 def test_restart_peer_recovery_outage_snapshot_and_export(on_device, setup):
     check_life_cycle(Run(on_device, setup, on_device.device))
 

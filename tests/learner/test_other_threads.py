@@ -20,6 +20,7 @@ from tests.support.learner import other_threads as cases
 from tests.support.learner.island_ranks import Job
 from tests.support.learner.launched_script import SETTINGS
 from tests.support.synchronizer.fake_learner import serving
+from tests.support.tiers import for_release
 
 
 @pytest.mark.parametrize(
@@ -43,9 +44,8 @@ def test_the_tripwire_notices_only_another_thread(touch):
 
 @pytest.mark.integration
 @pytest.mark.asyncio
-@pytest.mark.each_value
-@pytest.mark.parametrize("first_source", ["fresh", "peer"])
-@pytest.mark.parametrize("kind", ["Learner", "Island"])
+@pytest.mark.parametrize("first_source", ["peer", *for_release("fresh")])
+@pytest.mark.parametrize("kind", ["Learner", *for_release("Island")])
 async def test_no_other_thread_touches_a_script_that_joins_trains_and_restarts(
     tmp_path, kind, first_source
 ):

@@ -101,7 +101,7 @@ async def test_aimed_draw_targets_one_rpc_until_it_is_covered() -> None:
     assert counts.messages["SetQuorum"] == 2 * fuzz_batches.AIMED_SEQUENCES
 
 
-@pytest.mark.integration
+@pytest.mark.release
 @pytest.mark.asyncio
 async def test_mutated_messages_to_shards_change_nothing_and_block_no_round(monkeypatch) -> None:
     # Some calls wait out these limits for a partner that never comes.

@@ -46,15 +46,6 @@ def test_compose_accepts_the_files(overlay: str) -> None:
 
 
 @pytest.mark.integration
-def test_every_container_gets_well(fleet: ComposeFleet) -> None:
-    for role, number in SERVICES.items():
-        containers = fleet.containers(role)
-        assert len(containers) == number, role
-        for container in containers:
-            wait_for(lambda c=container: health(c) == "healthy", f"{role} is well")
-
-
-@pytest.mark.integration
 def test_it_trains_and_every_learner_has_an_id_of_its_own(fleet: ComposeFleet) -> None:
     wait_for(lambda: len(fleet.learners("live")) == 3, "three live learners")
     hosts = {x["labels"]["host"] for x in fleet.learners("live").values()}
@@ -123,6 +114,16 @@ def test_the_standby_leads_once_the_leader_is_killed_and_the_old_one_comes_back(
     wait_for(lambda: health(container) == "healthy", "it is well")
     wait_for(fleet.in_sync, "it is in sync again")
     assert len(fleet.learners()) == 3
+
+
+@pytest.mark.integration
+def test_every_container_gets_well(fleet: ComposeFleet) -> None:
+    """It comes this late because a learner's first health check is 20 s after its start."""
+    for role, number in SERVICES.items():
+        containers = fleet.containers(role)
+        assert len(containers) == number, role
+        for container in containers:
+            wait_for(lambda c=container: health(c) == "healthy", f"{role} is well")
 
 
 def test_a_leader_whose_process_is_killed_is_started_again(fleet: ComposeFleet) -> None:

@@ -89,7 +89,7 @@ def test_default_corpus_is_deterministic_english_of_this_python(tmp_path: Path) 
     assert caught.value.reason == Reason.DATA_MISSING
 
 
-@pytest.mark.integration
+@pytest.mark.release
 def test_this_python_carries_a_default_corpus(tmp_path: Path) -> None:
     info = write([], tmp_path / "corpus")
     assert 1_000_000 < info.num_tokens < 5_000_000

@@ -193,7 +193,7 @@ assert "torch._dynamo" not in sys.modules
 """
 
 
-@pytest.mark.integration
+@pytest.mark.release
 def test_training_does_not_import_the_compiler() -> None:
     """It takes as long as torch itself, at every start of a learner."""
     subprocess.run([sys.executable, "-c", _STEP], check=True, timeout=120)

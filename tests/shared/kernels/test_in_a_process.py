@@ -109,7 +109,7 @@ def test_scipy_works_as_usual_after_the_kernels_have_taken_its_blas():
     assert python(script) == "2.0 True"
 
 
-@pytest.mark.integration
+@pytest.mark.release
 @pytest.mark.parametrize(
     "start",
     [

@@ -56,7 +56,11 @@ async def take(store, location, num_shards=2):
 
 @pytest.mark.parametrize(
     ("is_url", "before", "after"),
-    [(False, 4, 3), pytest.param(True, 2, 3, marks=pytest.mark.release), (True, 3, 1)],
+    [
+        (True, 3, 1),
+        pytest.param(False, 4, 3, marks=pytest.mark.release),
+        pytest.param(True, 2, 3, marks=pytest.mark.release),
+    ],
 )
 async def test_no_range_passes_through_the_leader(
     tmp_path, plain, relayed, *, is_url, before, after

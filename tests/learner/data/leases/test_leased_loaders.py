@@ -153,7 +153,7 @@ def test_batches_set_each_epoch_and_go_on_after_an_error_of_the_loader():
             next(learner.batches([]))
 
 
-@pytest.mark.integration
+@pytest.mark.release
 def test_the_readme_script_imports_no_trainer_s_code(tmp_path):
     (tmp_path / "text").write_bytes(bytes(LENGTH + 8))
     script = blocks(page("../README"))[0]
