@@ -45,7 +45,7 @@ LONG = (
     *("tests/simulation/test_fuzz_campaign", "tests/simulation/test_simulation"),
     *("tests/simulation/test_core_mutants", "tests/fleet/chaos/kubernetes/test_run"),
     *("tests/extras/test_extras_examples", "tests/extras/test_extras_pretrained"),
-    *("tests/learner/test_readme_loop", "benchmarks/tests/"),
+    *("tests/extras/test_extras_division", "tests/learner/test_readme_loop", "benchmarks/tests/"),
     "tests/gpu/test_training",  # Its nodes must meet before other tests make them drift apart.
 )
 """Other files that take long although they have few tests."""

@@ -16,16 +16,20 @@ from tests.extras.running import Run
 os.environ |= {"HF_HUB_OFFLINE": "1", "WANDB_ERROR_REPORTING": "false"}
 os.environ.pop("WANDB_MODE", None)
 
-# transformers would import torchao during some test, whose log would get its warnings. The tests of
-# object storage also run without either.
-with contextlib.suppress(ModuleNotFoundError):
-    import torchao.prototype.mx_formats  # noqa: F401
-
-
 # A loader's worker imports the file of its test, and each would spend seconds on these libraries.
 multiprocessing.set_forkserver_preload(
     ["torch", "datasets", "tests.extras.trainers", "synchronizer_server.server"]
 )
+
+
+def pytest_collection_modifyitems():
+    """transformers would import torchao during some test, whose log would get its warnings.
+
+    The process that only hands out tests collects none, and so is spared these seconds. The tests
+    of object storage also run without either library.
+    """
+    with contextlib.suppress(ModuleNotFoundError):
+        import torchao.prototype.mx_formats  # noqa: F401
 
 
 @pytest.fixture
