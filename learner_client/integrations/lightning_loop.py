@@ -157,7 +157,7 @@ class FitLoop:
         plain = self._fit_loop._combined_loader
         combined = type(plain)(feed)
         combined.limits = self._trainer.num_training_batches
-        combined.reset = plain.reset  # By this, Lightning's teardown ends persistent workers.
+        combined.reset = plain.reset  # Lightning's teardown calls it to end persistent workers.
         # `iter` returns the CombinedLoader itself, which has no length before that call.
         self._fit_loop._data_fetcher.setup(iter(combined))
         self._fit_loop._data_fetcher.iterator = None  # Makes `_start_epoch` start it.
